@@ -1,8 +1,8 @@
 """Run existing tests with one thing changed: dependencies, Python, a server, or a monitoring agent.
 
 TESTS replace the variant's own selection, and are passed to pytest. Packages are installed with uv. Python, PostgreSQL
-and etcd come from conda-forge, through micromamba. To use a program that you have, set the variant's variable to its
-path, such as CALLBOARD_ETCD_3_5=/opt/etcd/etcd.
+and etcd come from PATH or, through micromamba, from conda-forge. To use another program, set the variant's variable to
+its path, such as CALLBOARD_ETCD_3_5=/opt/etcd/etcd.
 
 Exits with 1 if a test fails, and with 77 if the variant could not be installed.
 """
@@ -98,7 +98,7 @@ VARIANTS = {
     "python-3.15": Variant(FAST, Program("python", "python", "3.15.1")),
     "postgresql-14": Variant(POSTGRES_TESTS, Program("postgres", "postgresql", "14.23")),
     "postgresql-18": Variant(POSTGRES_TESTS, Program("postgres", "postgresql", "18.6")),
-    "etcd-3.4": Variant(ETCD_TESTS, Program("etcd", "etcd", "3.4.16")),
+    "etcd-3.4": Variant(ETCD_TESTS, Program("etcd", "etcd", "3.4.23")),
     "etcd-3.5": Variant(ETCD_TESTS, Program("etcd", "etcd", "3.5.30")),
     "opentelemetry": Variant(AGENT_TESTS, agent="opentelemetry", groups=["opentelemetry"]),
     "sentry": Variant(AGENT_TESTS, agent="sentry"),
@@ -130,12 +130,22 @@ def _run_installer(*command: str | Path) -> str:
     return done.stdout
 
 
+def _find_on_path(program: Program) -> str | None:
+    """Return the program on PATH if it has exactly this version."""
+    path = shutil.which(program.executable)
+    if path is None:
+        return None
+    output = subprocess.run([path, "--version"], capture_output=True, text=True, check=False).stdout
+    return path if program.version in output.split() else None
+
+
 def install_program(program: Program, directory: Path) -> Path:
-    """Return the program that the user has named, or install it in `directory`. Raises NotInstalledError."""
+    """Return the program that the user has, or install it in `directory`. Raises NotInstalledError."""
     variable = f"CALLBOARD_{program.package}_{program.series}".upper().replace(".", "_")
     prefix = directory / program.version
-    path = Path(os.environ.get(variable) or prefix / "bin" / program.executable).absolute()
-    if not os.environ.get(variable) and not path.exists():
+    existing = os.environ.get(variable) or _find_on_path(program)
+    path = Path(existing or prefix / "bin" / program.executable).absolute()
+    if not existing and not path.exists():
         package = f"{program.package}={program.version}"
         try:
             _run_installer("micromamba", "create", "-qy", "-p", prefix, "--override-channels", "-cconda-forge", package)

@@ -110,7 +110,7 @@ def plan_parts(size: str, jobs: int) -> list[Part]:
         Part("bugs", "every seeded bug is caught", 16, [bugs]),
         Part("rehearsal", "upgrades, lost disks and restores under load", 7, ["harness.runbooks.rehearsal"]),
         Part("machines", "network faults on several machines", 11, [machines]),
-        Part("compatibility", "other versions, and monitoring agents", 40, compatibility),
+        Part("compatibility", "other versions, and monitoring agents", 60, compatibility),
         Part("benchmarks", "throughput, latency and recovery times", 35, benchmarks),
         Part("dapr", "comparison with Dapr", 15, [sidecars], needs="DAPR_PLACEMENT"),
         Part("daprd", "real Dapr sidecars", 12, ["harness.dapr.daprd"], needs="DAPRD"),

@@ -86,6 +86,7 @@ def test_sampler_in_the_guide_drops_only_queries_outside_a_trace() -> None:
         assert tracer.start_span("SELECT").is_recording()
 
 
+@pytest.mark.filterwarnings(r"ignore:\s*Eventlet is deprecated")  # version 2 of the SDK imports it
 async def test_filter_in_the_guide_keeps_only_bugs_under_sentry_asyncio_integration(application: Application) -> None:
     await application.run("sentry", "deploy_and_fail_with_wrapped_tasks")
     recipe = run_recipe("skip_internal_tasks")
