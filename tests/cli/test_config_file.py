@@ -91,13 +91,13 @@ def test_a_misspelled_environment_variable_is_reported(tmp_path: Path) -> None:
 
 
 def test_config_check_validates_etcd_certificate(tmp_path: Path) -> None:
-    files, config = CertificateAuthority().write(tmp_path, valid=DAY), tmp_path / "etcd.toml"
+    files, config = CertificateAuthority().write(tmp_path, "localhost", valid=DAY), tmp_path / "etcd.toml"
     config.write_text(
         f'id = "a"\nengine = "etcd"\ninitial-cluster = "a=a:1,b=b:1"\netcd-endpoints = "127.0.0.1:2379"\n'
         f'etcd-ca-file = "{files.ca}"\netcd-cert-file = "{files.certificate}"\netcd-key-file = "{files.key}"\n'
     )
     assert CliRunner().invoke(main, ["config", "check", str(config)]).exit_code == 0
-    CertificateAuthority().write(tmp_path, valid=-DAY / 2)
+    CertificateAuthority().write(tmp_path, "localhost", valid=-DAY / 2)
     result = CliRunner().invoke(main, ["config", "check", str(config)])
     assert (result.exit_code, "for etcd expired" in " ".join(result.output.split())) == (1, True)
 

@@ -180,7 +180,7 @@ CASES = [
         "argument lines of Shop.order: Expected `int`, got `str` - at `lines[0].pieces`",
     ),
     make_buy_case("unsendable", BadCallError, "argument item of Shop.buy: values of type object cannot", item=object()),
-    make_raw_case("argument that is no UTF-8", "buy", b"\x81\xa4item\xa1\xff", "utf-8"),
+    make_raw_case("argument that is no UTF-8", "buy", b"\x81\xa4item\xa1\xff", "argument item of Shop.buy"),
     make_raw_case("arguments that are no msgpack", "buy", b"\xc1", "malformed"),
     make_raw_case("deep argument", "anything", b"\x81\xa4item" + b"\x91" * 200_000 + b"\xc0", "while deserializing"),
     make_raw_case("no such method", "sell", b"\x80", "has no method 'sell'"),
