@@ -205,7 +205,7 @@ async def test_the_password_is_used_once_etcd_enables_authentication() -> None:
         return call
 
     client = EtcdClient(["a:1"], user="keeper", password="s3cret")
-    endpoint: Any = SimpleNamespace(address="a:1", unary=unary, keep_open=nullcontext)
+    endpoint: Any = SimpleNamespace(address="a:1", unary=unary, keep_open=nullcontext, login=None)
     client._endpoints = [endpoint]
     await client.range(b"x", timeout_ms=TIMEOUT_MS)
     requires_auth = True

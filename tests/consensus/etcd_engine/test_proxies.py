@@ -31,12 +31,12 @@ async def connect(address: str, **options: Any) -> AsyncIterator[EtcdClient]:
 
 
 @asynccontextmanager
-async def connect_to_balancer(etcd: EtcdCluster) -> AsyncIterator[tuple[EtcdClient, Relay, Relay]]:
+async def connect_to_balancer(etcd: EtcdCluster, **options: Any) -> AsyncIterator[tuple[EtcdClient, Relay, Relay]]:
     """Yield a connected client, its load balancer, and the link that only its first connection uses."""
     first_link = Relay(etcd.members[0].port)
     balancer = Relay(await first_link.start())
     try:
-        async with connect(f"127.0.0.1:{await balancer.start()}", attempt_timeout_ms=TIMEOUT_MS) as client:
+        async with connect(f"127.0.0.1:{await balancer.start()}", attempt_timeout_ms=TIMEOUT_MS, **options) as client:
             await client.range(b"x", timeout_ms=TIMEOUT_MS)
             balancer.port = etcd.members[0].port
             yield client, balancer, first_link
@@ -114,6 +114,18 @@ async def test_rejection_on_new_connection_leaves_first_attempt_unknown(etcd1: E
         with pytest.raises(EtcdRejected, match="lease not found") as raised:
             await write
         assert raised.value.may_have_run
+
+
+async def test_login_on_hung_member_does_not_block_the_new_connection(etcd1: EtcdCluster) -> None:
+    async with connect_to_balancer(etcd1, user="keeper", password="secret") as (client, _, first_link):
+        hung = client._get_endpoint()
+        hung.login = client._spawn(asyncio.sleep(3600))  # a real one would time out before this test does
+        first_link.passing.clear()
+        client._token = None
+        with pytest.raises(EtcdUnreachable, match="login as keeper timed out"):
+            await client.range(b"x", timeout_ms=100)
+        await eventually(lambda: hung.is_retired, "the client has redialed")
+        await client.range(b"x", timeout_ms=TIMEOUT_MS)
 
 
 async def test_connection_is_kept_if_no_new_one_can_be_made(etcd1: EtcdCluster) -> None:

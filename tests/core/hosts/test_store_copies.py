@@ -34,6 +34,13 @@ def test_copies_are_reported_until_one_is_unused(every_s: int) -> None:
     assert alarms == list(range(alarms[0], 113))
 
 
+@pytest.mark.parametrize("every_s", [1, 4, 10])
+def test_address_that_alternates_between_copies_is_reported(every_s: int) -> None:
+    alarms = list_alarms(lambda now: f"s@{now // every_s % 2}")
+    assert alarms[0] <= 40
+    assert alarms == list(range(alarms[0], 150))
+
+
 @pytest.mark.parametrize("other", [None, "s@", "s@a", "other@b"])
 def test_unknown_locations_and_other_stores_are_no_copies(other: str | None) -> None:
     assert not list_alarms(lambda _: "s@a", lambda _: other)

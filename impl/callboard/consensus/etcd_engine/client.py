@@ -122,6 +122,7 @@ class _Endpoint:
 
     Attributes:
         watches: The open watch streams.
+        login: The latest login. Each endpoint has its own, so that a hung member does not delay the next one.
         is_retired: Whether another channel has replaced this one.
     """
 
@@ -135,6 +136,7 @@ class _Endpoint:
         self._unary: dict[str, grpc.aio.UnaryUnaryMultiCallable[Any, Any]] = {}
         self._streams: dict[str, grpc.aio.StreamStreamMultiCallable[Any, Any]] = {}
         self.watches: set[grpc.aio.StreamStreamCall[Any, Any]] = set()
+        self.login: asyncio.Task[None] | None = None
         self.is_retired = False
         self._calls = 0
         self._call_ended = asyncio.Event()
@@ -213,7 +215,6 @@ class EtcdClient:
         self._tasks: set[asyncio.Task[None]] = set()
         self._current = 0
         self._token: str | None = None
-        self._login: asyncio.Task[None] | None = None
         self._etcd_cluster: int | None = None
         self._revision_seen = 0
 
@@ -502,22 +503,17 @@ class EtcdClient:
         """Refresh the auth token in a shared task, which may outlive this call because password checks are slow."""
         if self._token != stale:
             return
-        if self._login is None:
-            self._login = self._spawn(self._authenticate())
-            self._login.add_done_callback(self._on_login_done)
-        login = self._login
+        endpoint = self._get_endpoint()
+        if endpoint.login is None or endpoint.login.done():
+            endpoint.login = self._spawn(self._authenticate(endpoint))
+            endpoint.login.add_done_callback(lambda done: done.cancelled() or done.exception())  # nobody may be waiting
+        login = endpoint.login
         await asyncio.wait([login], timeout=wait_s)
         if not login.done():
-            raise EtcdUnreachable(f"{self.endpoint}: login as {self._user} timed out")
+            raise EtcdUnreachable(f"{endpoint.address}: login as {self._user} timed out")
         login.result()
 
-    def _on_login_done(self, task: asyncio.Task[None]) -> None:
-        self._login = None
-        if not task.cancelled():
-            task.exception()  # keeps asyncio from logging it if no caller is still waiting
-
-    async def _authenticate(self) -> None:
-        endpoint = self._get_endpoint()
+    async def _authenticate(self, endpoint: _Endpoint) -> None:
         request = rpc.AuthenticateRequest(name=self._user or "", password=self._password or "")
         stub = endpoint.unary("/etcdserverpb.Auth/Authenticate", rpc.AuthenticateResponse)
         try:

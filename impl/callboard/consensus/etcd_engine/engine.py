@@ -366,13 +366,13 @@ class EtcdEngine:
         """Find out whether this user may compact, long before the first snapshot needs it."""
         try:
             await self._client.compact(-1, timeout_ms=CALL_TIMEOUT_MS)  # older than any revision: discards nothing
-        except EtcdRejected as error:
+        except (EtcdUnreachable, EtcdRejected) as error:
+            if "permission denied" not in str(error):  # the election reports an outage or a wrong password
+                return
             if not self._compaction_error:
                 remedy = "enable etcd's auto-compaction, and set --etcd-compact-history=false"
                 logger.warning("cannot compact etcd's history; %s: %s", remedy, error)
             self._compaction_error = str(error)
-        except EtcdUnreachable as error:
-            logger.debug("cannot check the permission to compact: %s", error)
         else:
             self._compaction_error = ""
 

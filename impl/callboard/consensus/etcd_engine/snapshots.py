@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
+import logging
 
 from attrs import frozen
 
@@ -10,6 +10,8 @@ from callboard.consensus.etcd_engine.client import EtcdClient, compare_create, c
 from callboard.consensus.etcd_engine.errors import EtcdRejected
 from callboard.consensus.etcd_engine.layout import CorruptRecord, Keys, Manifest, compute_checksum, decode, encode
 from callboard.protos.generated import etcd_rpc_pb2 as rpc
+
+logger = logging.getLogger(__name__)
 
 DELETE_POSITIONS = 2000
 """Log positions deleted per transaction, to avoid blocking etcd for long."""
@@ -128,8 +130,10 @@ class SnapshotWriter:
         if not await self._write_fenced(fence, delete(self._keys.chunks, self._keys.snapshot_chunks(manifest.name))):
             return False
         if self._compact and previous is not None:
-            with suppress(EtcdRejected):  # the engine's status reports a user that may not compact
+            try:
                 await self._client.compact(previous[1], timeout_ms=self._timeout_ms)
+            except EtcdRejected as error:
+                logger.warning("cannot compact etcd's history; enable auto-compaction in etcd: %s", error)
         return True
 
     async def _write_fenced(self, fence: Fence, operation: rpc.RequestOp, *conditions: rpc.Compare) -> bool:

@@ -17,6 +17,9 @@ from attrs import frozen
 
 from callboard.core.state.slot_records import HandoffSettings
 
+LOCATIONS_PER_HOST_MAX = 8
+"""One address can lead to several copies, so a host's reports may alternate between them."""
+
 
 @frozen
 class StoreReport:
@@ -54,27 +57,32 @@ class CopyDetector:
     """Compares the reports of one namespace's members. Call `check` regularly, since it also discards old ones."""
 
     def __init__(self) -> None:
-        self._latest: dict[str, StoreReport] = {}
-        """By host name, so that a report outlasts a brief loss of membership."""
+        self._latest: dict[str, list[StoreReport]] = {}
+        """Each host's last report of each location, oldest first. By name, to outlast a brief loss of membership."""
         self._first_ms: dict[tuple[str, str], int] = {}
         """Since when each store id and location has been reported."""
 
     def record(self, report: StoreReport) -> None:
-        """Replace a member's report."""
-        self._latest[report.host] = report
+        """Add a member's report."""
+        others = [each for each in self._latest.get(report.host, ()) if each.location != report.location]
+        self._latest[report.host] = [*others, report][-LOCATIONS_PER_HOST_MAX:]
 
     def check(self, settings: HandoffSettings, now_ms: int) -> StoreFindings:
         """Return what the recent reports show."""
         kept_ms = settings.failure_timeout_ms + settings.lease_ms
-        self._latest = {host: each for host, each in self._latest.items() if now_ms - each.received_ms < kept_ms}
+        self._latest = {host: each for host, each in self._latest.items() if each[-1].received_ms > now_ms - kept_ms}
+        last_ms: dict[tuple[str, str], int] = {}
         located: dict[tuple[str, str], list[str]] = defaultdict(list)
         changed_ids: dict[tuple[str, str], list[str]] = defaultdict(list)
-        for host, report in sorted(self._latest.items()):
-            if report.location:
-                located[report.store_id, report.location].append(host)
-            if report.found_id != report.store_id:
-                changed_ids[report.store_id, report.found_id].append(host)
-        last_ms = {key: max(self._latest[host].received_ms for host in hosts) for key, hosts in located.items()}
+        for host, reports in sorted(self._latest.items()):
+            for report in reports:
+                if report.location and report.received_ms > now_ms - kept_ms:
+                    key = (report.store_id, report.location)
+                    located[key].append(host)
+                    last_ms[key] = max(last_ms.get(key, report.received_ms), report.received_ms)
+            newest = reports[-1]
+            if newest.found_id != newest.store_id:
+                changed_ids[newest.store_id, newest.found_id].append(host)
         self._first_ms = {key: self._first_ms.get(key, last_ms[key]) for key in located}
         # A read is up to a lease old when it is sent. If its report is delayed by more than `kept_ms`, the one before
         # it has been discarded, and the location counts as new.
