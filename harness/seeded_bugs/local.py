@@ -10,6 +10,7 @@ from callboard.core.hosts.store_copies import CopyDetector
 from callboard.core.state import deleted_namespaces, slot_membership
 from callboard.core.state.records import ReplicatedState
 from callboard.core.state.slot_records import HighWaterMark
+from callboard.host.common.pacing import Pace
 from callboard.host.stores import postgres
 from callboard.server.admin import restore
 from callboard.server.leader import epoch
@@ -37,6 +38,12 @@ def stalled_disk_blocks_the_loop(patched: pytest.MonkeyPatch) -> None:
 def pool_stays_on_former_primary(patched: pytest.MonkeyPatch) -> None:
     """Connections to a PostgreSQL server that has become read-only return to the pool."""
     patched.setattr(postgres._Session, "is_read_only", lambda _self: False)
+
+
+@bug()
+def pacing_never_corrects(patched: pytest.MonkeyPatch) -> None:
+    """After a few expensive runs of a method, an idle host keeps spacing out its cheap calls."""
+    patched.setattr(Pace, "correct", lambda _self: None)
 
 
 @bug()

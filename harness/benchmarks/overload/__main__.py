@@ -1,7 +1,8 @@
 """Offers one host multiples of its capacity in an open loop, and plots throughput and goodput.
 
-Capacity is what 64 callers reach in a closed loop. The bottleneck is the CPU (a method that computes for 2 ms) or the
-store (two connections to a PostgreSQL that takes 10 ms to write a row).
+Capacity is what 64 callers reach in a closed loop. The bottleneck is `cpu` (a method that computes for 2 ms), `paced`
+(one that waits for 100 ms, and then computes for 20 ms) or `store` (two connections to a PostgreSQL that takes 10 ms to
+write a row).
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from harness.benchmarks.overload.report import LEGEND, plot, render_table
 from harness.cluster.processes import run_benchmark
 from harness.cluster.programs import MissingProgramError
 
-BOTTLENECKS = ("cpu", "store")
+BOTTLENECKS = ("cpu", "paced", "store")
 POSITIVE = click.FloatRange(0, min_open=True)
 
 

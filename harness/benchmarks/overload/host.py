@@ -12,8 +12,17 @@ from callboard.host import Actor, Host, HostSettings, MemoryStore, PostgresStore
 from harness.cluster.processes import HOST
 
 COMPUTE_MS = 2
+WAIT_MS = 100
+COMPUTE_AFTER_WAIT_MS = 20
 _runs_s = array("d")
 """When each method ran, on the monotonic clock that all processes of a machine share."""
+
+
+def _compute(cpu_ms: int) -> None:
+    _runs_s.append(time.monotonic())
+    until_s = time.thread_time() + cpu_ms / 1000
+    while time.thread_time() < until_s:
+        pass
 
 
 class Worker(Actor):
@@ -24,10 +33,13 @@ class Worker(Actor):
     @method
     async def cpu(self) -> None:
         """Burn `COMPUTE_MS` of CPU time."""
-        _runs_s.append(time.monotonic())
-        until_s = time.thread_time() + COMPUTE_MS / 1000
-        while time.thread_time() < until_s:
-            pass
+        _compute(COMPUTE_MS)
+
+    @method
+    async def paced(self) -> None:
+        """Wait, and then burn CPU time. The host can limit that only by spacing out the starts."""
+        await asyncio.sleep(WAIT_MS / 1000)
+        _compute(COMPUTE_AFTER_WAIT_MS)
 
     @method
     async def store(self) -> None:
@@ -42,7 +54,7 @@ class Worker(Actor):
 
     @method
     async def count_runs(self, since_s: float, until_s: float) -> int:
-        """Return how many `cpu` and `store` calls this host ran in the interval."""
+        """Return how many `cpu`, `paced` and `store` calls this host ran in the interval."""
         return bisect_left(_runs_s, until_s) - bisect_left(_runs_s, since_s)
 
 

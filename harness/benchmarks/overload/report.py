@@ -9,12 +9,16 @@ from matplotlib.figure import Figure
 from rich.table import Table
 
 from harness.benchmarks.overload.generator import compute_p99
-from harness.benchmarks.overload.host import COMPUTE_MS
+from harness.benchmarks.overload.host import COMPUTE_AFTER_WAIT_MS, COMPUTE_MS, WAIT_MS
 from harness.benchmarks.overload.measure import LIGHT_RATE, RECOVERY_S, ROW_MS, Trial, Workload
 from harness.benchmarks.plots import save_figure
 from harness.tools.documents import make_terminal_table
 
-TITLES = {"cpu": f"CPU-bound ({COMPUTE_MS} ms per call)", "store": f"Store-bound (PostgreSQL, {ROW_MS} ms per row)"}
+TITLES = {
+    "cpu": f"CPU-bound ({COMPUTE_MS} ms per call)",
+    "paced": f"CPU-bound ({COMPUTE_AFTER_WAIT_MS} ms after a wait of {WAIT_MS} ms)",
+    "store": f"Store-bound (PostgreSQL, {ROW_MS} ms per row)",
+}
 LEGEND = (
     "Throughput counts methods that ran; goodput counts results that arrived in time.\n"
     f"The light caller makes {LIGHT_RATE} writes/s meanwhile, which goodput does not count.\n"

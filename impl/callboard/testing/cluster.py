@@ -719,8 +719,11 @@ class _SharedStore:
             if (process := current_process()) is not None and (process.frozen or not process.alive):
                 # At the end of a test, Python runs the `finally` blocks of killed and frozen hosts.
                 raise StoreError(f"{process.name} is not running")
-            accessed = method(*arguments, **named)
-            task: asyncio.Task[Any] = call_outside(asyncio.ensure_future, accessed)
+
+            async def run() -> Any:  # the host would take a custom store's own coroutine for a child task of the turn
+                return await method(*arguments, **named)
+
+            task: asyncio.Task[Any] = call_outside(asyncio.ensure_future, run())
             task.add_done_callback(lambda done: done.cancelled() or done.exception())  # the caller may have been killed
             return task
 

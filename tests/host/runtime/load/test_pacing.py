@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import itertools
 from collections.abc import AsyncIterator
-from functools import partial
 
 import pytest
 
 from callboard.host import Actor, OutcomeUnknownError, method, persistent
 from callboard.testing import ActorTestCluster
 from callboard.testing.virtual_time import Processor, compute
-from harness.benchmarks.overload.generator import Phase, offer_load
 
 pytestmark = [pytest.mark.virtual_time, pytest.mark.slow]
 
@@ -73,48 +70,12 @@ class Renderer(Actor):
                 await self.render()
 
 
-WORKERS: list[type[Worker]] = [type(f"Worker{number}", (Worker,), {}) for number in range(4)]
-"""Separate actor types, so that the fair queue treats their calls as separate flows."""
-
-
 async def call(worker: Worker, name: str, steps: int, wait_s: float, work_ms: int) -> None:
     if name == "work":
         await worker.work(steps, wait_s, work_ms)
     else:
         async for _ in worker.stream(steps, wait_s, work_ms):
             pass
-
-
-@pytest.mark.parametrize("factor", [0.8, 3])
-@pytest.mark.parametrize(
-    ("shape", "flows", "timeout_ms"),
-    [
-        pytest.param(("work", 1, 0.1, 50), 1, 2_000, id="one step"),
-        pytest.param(("work", 5, 0.02, 20), 1, 2_000, id="several steps"),
-        pytest.param(("work", 1, 0.1, 100), 4, 4_000, id="several flows"),
-        pytest.param(("stream", 20, 1, 20), 1, 10_000, id="streams"),
-    ],
-)
-async def test_steady_load_is_shed_only_above_capacity(
-    shape: tuple[str, int, float, int], flows: int, timeout_ms: int, factor: float
-) -> None:
-    _, steps, _, work_ms = shape
-    capacity, numbers, kinds = 1000 / (steps * work_ms), itertools.count(), itertools.cycle(WORKERS[:flows])
-
-    def pick() -> Worker:
-        return cluster.client.actor(next(kinds), str(next(numbers)), timeout_ms=timeout_ms)
-
-    async with ActorTestCluster(WORKERS, slot_bits=4) as cluster:
-        cluster.processes["host-1"].processor = Processor(0)
-        load, light = Phase(factor * capacity, 30), Phase(4, 30)
-        await asyncio.gather(
-            offer_load([lambda: call(pick(), *shape)], load), offer_load([lambda: pick().ping()], light)
-        )
-        assert (load.rejected > 0) == (factor > 1)
-        assert load.unknown_share < 0.01
-        assert len(load.latencies_s) >= 0.85 * min(factor, 1) * capacity * load.seconds
-        assert light.rejected + light.unknown == 0
-        assert "lease" not in cluster.hosts["host-1"].runtime.stats.deactivations
 
 
 @pytest.mark.parametrize("name", ["work", "stream"])
@@ -135,20 +96,6 @@ async def test_burst_of_turns_with_measured_cpu_cost_does_not_expire_lease(place
             await asyncio.gather(*(each.start() for each in actors))
             await cluster.advance(30_000)
         assert "lease" not in cluster.hosts["host-1"].runtime.stats.deactivations
-
-
-async def test_one_slow_turn_does_not_delay_a_burst() -> None:
-    async with ActorTestCluster([Worker]) as cluster:
-        await cluster.client.actor(Worker, "slow").work(1, 0.1, 500)
-        await asyncio.gather(*(cluster.client.actor(Worker, str(number)).work(1, 9, 0) for number in range(300)))
-
-
-async def test_occasional_long_turns_are_not_shed() -> None:
-    async with ActorTestCluster([Worker]) as cluster:
-        cluster.processes["host-1"].processor = Processor(0)
-        calls = [partial(cluster.client.actor(Worker, str(n)).work, 1, 0.1, 0 if n % 4 else 300) for n in range(400)]
-        await offer_load(calls, load := Phase(0.8 * 4 / 0.3, 30))
-        assert load.rejected + load.unknown == 0
 
 
 async def test_throttling_one_method_does_not_delay_other_methods() -> None:

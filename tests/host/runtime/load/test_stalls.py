@@ -41,7 +41,8 @@ async def test_a_stall_is_recorded_once_with_its_cause(
     detector, now_ms = StallDetector(system), system.clock.now_ms()
     detector.record_tick(now_ms, "host")
     if in_turn:
-        monitor = TurnMonitor(system.clock, FairQueue(system.clock, TimerQueue()), CpuMeter(), lambda _: None)
+        queue = FairQueue(system.clock, TimerQueue(), system.cpu_s)
+        monitor = TurnMonitor(system.clock, queue, CpuMeter(), lambda _: None)
         await monitor.run(work(), turn, now_ms)
     else:
         await work()
