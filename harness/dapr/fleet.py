@@ -30,6 +30,10 @@ class Fleet:
         self.types_of = types
         self.sidecars: dict[int, FleetSidecar] = {}
         self.orders = 0
+        self.locked_s = 0.0
+        """The total time from a lock order to the next unlock order, during which a sidecar holds back actor calls."""
+        self.dropped = 0
+        """How often a server ended the stream of a sidecar that had received orders and was not leaving."""
         self.last_start_s = 0.0
         """Event loop time of the latest join or leave."""
         self.unlocked_at: Counter[int] = Counter()
@@ -103,6 +107,7 @@ class FleetSidecar:
         )
         self._first = number == 0
         self._unlocked: int | None = None
+        self._locked_at_s: float | None = None
         self._leaving = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 
@@ -115,9 +120,11 @@ class FleetSidecar:
         while not self._leaving.is_set():
             call = LoadCall(addresses[rejections % len(addresses)], METHOD, Counter())
             leaving = asyncio.ensure_future(self._end(call))
+            was_served = False
             try:
                 await call.write(self._report.SerializeToString())
                 while (order := await call.read()) is not None:
+                    was_served = True
                     await self._apply_order(call, order)
             except StatusError:
                 rejections += 1
@@ -125,6 +132,8 @@ class FleetSidecar:
                 leaving.cancel()
                 call.close()
                 self._unlock(None)
+            if was_served and not self._leaving.is_set():
+                self._fleet.dropped += 1
             if rejections % len(addresses) == 0:
                 await asyncio.sleep(NO_LEADER_PAUSE_S * random.uniform(0.5, 1.5))
 
@@ -148,10 +157,19 @@ class FleetSidecar:
         self._fleet.orders += 1
         if self._first and order.operation == "update":
             self._fleet.table = table
+        self._time_lock(order.operation)
         self._unlock(order.version if order.operation == "unlock" else None)
         reply = Host(id=self._report.id, namespace=NAMESPACE, version=order.version)
         reply.operation = HostOperation.ValueType(OPERATIONS[order.operation])
         await call.write(reply.SerializeToString())
+
+    def _time_lock(self, operation: str) -> None:
+        now_s = asyncio.get_running_loop().time()
+        if self._locked_at_s is None:
+            self._locked_at_s = now_s
+        if operation == "unlock":
+            self._fleet.locked_s += now_s - self._locked_at_s
+            self._locked_at_s = None
 
     def _unlock(self, version: int | None) -> None:
         """Record the unlocked version, or None if the sidecar is locked or disconnected."""

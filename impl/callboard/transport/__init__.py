@@ -184,12 +184,14 @@ class Service:
         unary: Unary handlers by method name.
         streams: Streaming handlers by method name.
         callers: The identity types allowed to call the service. Not enforced without TLS.
+        has_own_queue: Whether its new calls bypass those of other services that wait to be accepted.
     """
 
     name: str
     unary: Mapping[str, UnaryMethod] = field(factory=dict)
     streams: Mapping[str, StreamMethod] = field(factory=dict)
     callers: tuple[type[Identity], ...] = ()
+    has_own_queue: bool = False
 
     def admit(self, peer: Identity | None) -> None:
         """Authorize a client. Every `Transport` calls this before running a handler.

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import datetime as dt
+import time
 from contextlib import AsyncExitStack, nullcontext
 from pathlib import Path
 from random import Random
 from unittest.mock import AsyncMock
 
+import grpc
 import pytest
 from attrs import evolve
 
@@ -19,19 +21,23 @@ from callboard.consensus.interface import NotApplied
 from callboard.core.fitness import Condition
 from callboard.core.state.commands import CreateNamespace
 from callboard.protos.generated import admin_pb2
+from callboard.server.dapr.service import SidecarService
+from callboard.server.leader.port_probes import SERVICE, PortProber
 from callboard.server.replica import Replica
 from callboard.testing import ActorTestCluster
+from callboard.transport import OK, ServerCall, Status
 from callboard.transport.identity import read_certificate
 from callboard.transport.tls import CertificateReloader
 from harness.cluster.certificates import CertificateAuthority, replica_identity
 from harness.cluster.etcd import EtcdCluster
+from harness.dapr.fleet import METHOD
 from harness.matrix.workload import keep_busy
 from harness.seeded_bugs import BUGS, inject_bug
 from tests.support.cart import Cart
 from tests.support.claims import catching
 from tests.support.doctor import diagnose
 from tests.support.metrics import find_lasting_alerts, scrape_cluster
-from tests.support.replicas import memory_settings, run_replica_group, until
+from tests.support.replicas import memory_settings, run_replica, run_replica_group, until
 from tests.support.sentry import PLACEMENT
 
 FIRST = "replica-1"
@@ -267,3 +273,24 @@ async def test_a_leader_that_may_only_read_etcd_steps_down(tmp_path: Path) -> No
         )
         await until(replicas[1].leads, "the other replica leads")
         assert "permission denied" in str(replicas[0].explain_not_ready())
+
+
+@pytest.mark.slow
+async def test_probe_stream_does_not_wait_behind_connecting_sidecars(monkeypatch: pytest.MonkeyPatch) -> None:
+    accepted: list[str] = []
+
+    async def accept(service: object, _call: ServerCall) -> Status:
+        accepted.append(type(service).__name__)
+        if "PortProber" not in accepted:
+            time.sleep(0.05)  # noqa: ASYNC251  # a replica with little CPU
+        return OK
+
+    monkeypatch.setattr(SidecarService, "report_dapr_status", accept)
+    monkeypatch.setattr(PortProber, "_serve", accept)
+    async with run_replica() as replica:
+        with grpc.insecure_channel(f"127.0.0.1:{replica.grpc_port}", [("grpc.enable_http_proxy", 0)]) as channel:
+            grpc.channel_ready_future(channel).result()
+            methods = [*[METHOD] * 200, f"/{SERVICE}/Probe"]
+            calls: list[object] = [channel.unary_stream(each)(b"") for each in methods]
+            await until(lambda: len(accepted) == len(calls), "all calls are accepted")
+    assert accepted.index("PortProber") < 150

@@ -35,12 +35,12 @@ from callboard.core.state.sidecar_records import SidecarNamespace
 from callboard.core.state.tracing import TraceSink
 from callboard.server.dapr.generated import placement_pb2
 from callboard.server.dapr.settings import SidecarSettings
-from callboard.server.dapr.stream import SidecarStream
+from callboard.server.dapr.stream import OrderWindow, SidecarStream
 from callboard.server.dapr.tables import OrderCache, OutgoingOrder
 from callboard.server.leader.proposer import Proposer
 from callboard.server.logs import BatchedLog, get_logger
 from callboard.server.metrics import Metrics
-from callboard.transport import Status
+from callboard.transport import OK, Status
 from callboard.util.tick_timer import TickTimer, now_ms
 
 log = get_logger(__name__)
@@ -77,6 +77,7 @@ class SidecarRunner:
         self._orders = OrderCache(settings.replication_factor)
         self._gathered_log = BatchedLog(log)
         self._streams: dict[int, SidecarStream] = {}
+        self.window = OrderWindow()
         self._absent = set(namespace.members)
         """Members from before this epoch that have not connected yet."""
         self._timer = TickTimer(lambda: self._dispatch(BarrierTick()))
@@ -121,6 +122,8 @@ class SidecarRunner:
 
     def disconnected(self, stream: SidecarStream) -> None:
         """Handle a stream being closed by either side."""
+        stream.end(OK)  # the window then skips its waiting orders
+        self.window.release(stream)
         if self._streams.pop(stream.stream_id, None) is not None:
             self._gathered_log.info("sidecars disconnected", namespace=self.name, host=stream.report.name)
             self._dispatch(StreamClosed(stream.stream_id))
@@ -136,6 +139,7 @@ class SidecarRunner:
         """Stop the runner and close every stream with the given status."""
         self._closed = True
         self._timer.cancel()
+        self.window.close()
         if self._proposal is not None:
             self._proposal.cancel()
         for stream in self._streams.values():
@@ -191,7 +195,7 @@ class SidecarRunner:
                         self._proposer.failing.record_failure(
                             f"sending tables in namespace {self.name}", reason, passing=False
                         )
-                    stream.send(order)
+                    self.window.send(stream, order)
             case CloseSidecar(stream_id, status, text):
                 stream = self._streams.pop(stream_id, None)
                 if stream is not None:

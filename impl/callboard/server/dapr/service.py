@@ -205,6 +205,7 @@ class SidecarService:
             else:
                 runner.written(stream, order)  # record first: the sidecar may reply before the write returns
                 await call.write(order.payload)
+            runner.window.release(stream)
             order = await stream.next_order()
 
     async def _confirm_quorum(self, leader_epoch: LeaderEpoch) -> None:
