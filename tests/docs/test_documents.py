@@ -94,7 +94,7 @@ def test_mentioned_make_targets_exist() -> None:
 @pytest.mark.parametrize("document", ["README.md", "spec/guide/model-checking.md"])
 def test_quoted_model_verdicts_are_current(document: str) -> None:
     text, suite = " ".join((REPOSITORY / document).read_text().split()), load_suite(REPOSITORY / "tla")
-    for model in map(suite.config, ("MCFailover", "LIVEExclusiveHandoff", "Placement")):
+    for model in map(suite.config, ("MCFailover", "LIVEExclusiveHandoff", "Placement", "MCTwoMoves")):
         assert f"{model.bounds} {model.distinct} states: tla/check {model.name}" in text
 
 

@@ -25,6 +25,10 @@ ACTIONS = {
     for path in read_used_modules(subject.spec.path, subject.spec.directory)
     if path.stem in {name, "ExclusiveTurns"}  # the handoff's traces include turns
 }
+ACTIONS |= {  # modules without trace validation
+    path: [name for name, each in parse_module((ROOT / path).read_text()).definitions.items() if each.actors]
+    for path in ("tla/handoff/RetainedActors.tla", "tla/handoff/MoveRule.tla")
+}
 
 
 @cache

@@ -15,8 +15,13 @@
 (*                                                                           *)
 (* A lease expiry ends the grants for both parts, and the host may get new   *)
 (* ones. ExclusiveHandoff covers fencing tokens, restarts and multiple       *)
-(* slots.                                                                    *)
-EXTENDS Naturals
+(* slots. Check every change to moves, releases or grants in both modules.   *)
+(* They share MoveRule.                                                      *)
+
+\* Above an action, @code names its Python function, and @check a model in which TLC takes it.
+\* Trace validation does not cover this module. To check the code against it:
+\*     make properties ONLY="cluster handoff"
+EXTENDS Naturals, MoveRule
 
 CONSTANTS
   Hosts,
@@ -58,6 +63,9 @@ Init ==
 -----------------------------------------------------------------------------
 (* The replicated state and its leaders.                                     *)
 
+\* @code: impl/callboard/core/state/slot_membership.py::commit_batch
+\* @code: impl/callboard/core/state/slot_membership.py::swap_slots
+\* @check: tla/check MCTwoMoves
 \* @actor: server
 Move(o) ==
     /\ version < MaxVersion
@@ -66,10 +74,12 @@ Move(o) ==
     /\ version' = version + 1
     /\ owner' = [owner EXCEPT ![version + 1] = o]
     /\ since' = [since EXCEPT ![version + 1] = version + 1]
-    /\ pending' = [pending EXCEPT ![version + 1] = pending[version] \cup {owner[version]}]
+    /\ pending' = [pending EXCEPT ![version + 1] = PendingAfterMove(pending[version], {owner[version]})]
     /\ UNCHANGED <<members, table, grant, alive, reported>>
 
 \* A host that does not own the slot (any more) is removed: it is dead, or only silent.
+\* @code: impl/callboard/core/state/slot_membership.py::commit_batch
+\* @check: tla/check MCTwoMoves
 \* @actor: server
 Remove(h) ==
     /\ h \in members
@@ -78,6 +88,9 @@ Remove(h) ==
     /\ UNCHANGED <<version, pending, owner, since, table, grant, alive, reported>>
 
 \* Clear pending once every previous owner has released both parts.
+\* @code: impl/callboard/core/hosts/known_hosts.py::Releases.find_clear_slots
+\* @code: impl/callboard/core/state/slot_membership.py::confirm_clear
+\* @check: tla/check MCTwoMoves
 \* @actor: server
 Confirm ==
     /\ pending[version] # {}
@@ -86,6 +99,8 @@ Confirm ==
     /\ UNCHANGED <<version, members, owner, since, table, grant, alive, reported>>
 
 \* A removed host has deregistered, or its last lease has expired.
+\* @code: impl/callboard/core/state/slot_membership.py::remove_tombstones
+\* @check: tla/check MCTwoMoves
 \* @actor: environment
 GoneForCertain(h) ==
     /\ h \notin members
@@ -96,6 +111,9 @@ GoneForCertain(h) ==
 
 \* A leader at version v grants one part of the slot. The owner accepts if the grant matches its
 \* table and it holds no earlier grant for that part.
+\* @code: impl/callboard/core/hosts/known_hosts.py::Releases.list_due_grants
+\* @code: impl/callboard/core/hosts/host.py::HostProtocol._accept
+\* @check: tla/check MCTwoMoves
 \* @actor: host h
 Serve(h, p, v) ==
     /\ v <= version
@@ -111,6 +129,8 @@ Serve(h, p, v) ==
 (* Hosts.                                                                    *)
 
 \* Install any newer table, not necessarily the latest.
+\* @code: impl/callboard/core/hosts/host.py::HostProtocol._on_table
+\* @check: tla/check MCTwoMoves
 \* @actor: host h
 Install(h) ==
     /\ alive[h]
@@ -118,6 +138,9 @@ Install(h) ==
     /\ UNCHANGED <<version, pending, members, owner, since, grant, alive, reported>>
 
 \* Release a lost part: the actor after its turn, or the rest after the drain.
+\* @code: impl/callboard/core/hosts/host.py::HostProtocol._on_drained
+\* @code: impl/callboard/core/hosts/host.py::HostProtocol._on_turns_left
+\* @check: tla/check MCTwoMoves
 \* @actor: host h
 Release(h, p) ==
     /\ alive[h]
@@ -127,6 +150,8 @@ Release(h, p) ==
     /\ UNCHANGED <<version, pending, members, owner, since, table, alive, reported>>
 
 \* A renewal reports on both parts.
+\* @code: impl/callboard/core/hosts/host.py::HostProtocol._renew
+\* @check: tla/check MCTwoMoves
 \* @actor: host h
 Report(h) ==
     /\ alive[h]
@@ -136,6 +161,8 @@ Report(h) ==
     /\ UNCHANGED <<version, pending, members, owner, since, table, grant, alive>>
 
 \* The lease expires and restarts. The host loses all grants and retained actors.
+\* @code: impl/callboard/core/hosts/host.py::HostProtocol._expire
+\* @check: tla/check MCTwoMoves
 \* @actor: environment
 Lapse(h) ==
     /\ alive[h]

@@ -1,0 +1,9 @@
+----------------------------- MODULE MCTwoMoves -----------------------------
+(* The model of RetainedActors that plain tla/check runs. A slot moves from  *)
+(* A to B, and then to C or back, while any of them may retain an actor. To  *)
+(* keep it short, only A dies or is removed. MCRetainedActors has no such    *)
+(* limit.                                                                    *)
+EXTENDS MCRetainedActors
+
+OnlyFirstOwnerFails == \A h \in Hosts \ {owner[1]} : (alive[h] /\ h \in members)
+=============================================================================
