@@ -83,7 +83,8 @@ def lint_suite(suite: Suite) -> Iterator[str]:
     names = {c.source.stem: c.source for c in suite.configs} | {m.module: m.source for m in suite.mutants}
     for name, source in sorted(names.items()):
         path = source.with_name(f"{name}.tla")
-        if path.is_file() and name not in suite.lint_exempt:
+        # A module without variables, such as a shared rule, has nothing that a process could own.
+        if path.is_file() and name not in suite.lint_exempt and names_after("VARIABLES?", read_whole_text(path)):
             text = read_text(path)
             yield from lint_text(text, path.name, read_extended_text(text, path.parent))
     yield from _lint_views(suite)

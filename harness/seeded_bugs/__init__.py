@@ -20,7 +20,7 @@
     resources   permits, shared dials and reused ids
     local       disks, log pipes and lifetime limits
     repetition  a second change, fault, turn or namespace
-    cluster     membership and convergence bugs that the cluster state machine must find
+    cluster     bugs that the cluster state machine must find
 
 Bugs are monkeypatches, so callboard needs no hooks for them. `python -m tests.seeded_bugs` runs the detectors on each,
 `python -m harness.simulation --bug NAME` simulates one, and `pytest -m control` injects some into real processes.

@@ -1,4 +1,4 @@
-"""Run the Hypothesis state machines, and print what they exercised, or a shrunk counterexample.
+"""Run the Hypothesis state machines and random walks, and print what they exercised, or a shrunk counterexample.
 
 The exit code is 1 if a property is violated. With --bug, it is 1 if the bug is not found.
 """
@@ -17,8 +17,8 @@ import click
 from callboard.cli.types import DurationMs
 from harness.seeded_bugs import BUGS
 from tests.properties.cluster.shrink import replay
-from tests.properties.reference.machines import find_machine
-from tests.properties.search import MACHINES, search
+from tests.properties.reference.machines import find_machine, find_walk
+from tests.properties.search import MACHINES, NAMES, search
 from tests.seeded_bugs.claims import collect_claims
 
 BUG_SEARCH_MS = 300_000
@@ -40,7 +40,7 @@ def format_situations(reached: Counter[str], examples: int) -> str:
 
 
 def _choose_machine(bug: str) -> str:
-    """Return the reference machine of the bug's component if there is one, and otherwise the cluster machine."""
+    """Return the machine or walk that is known to find the bug, and otherwise the cluster machine."""
     if bug not in BUGS:
         examples = "".join(f"\n  {name}" for name, each in BUGS.items() if each.part == "cluster")
         raise click.BadParameter(f"{bug!r} is not in harness/seeded_bugs. Try:{examples}", param_hint="--bug")
@@ -49,13 +49,12 @@ def _choose_machine(bug: str) -> str:
             return name
     # For each other machine, the test file or its parameter is named after it.
     tests = collect_claims("tests/properties").get(bug, ())
-    return next(
-        (name for name in MACHINES for test in tests if f"/test_{name}" in test or f"[{name}]" in test), "cluster"
-    )
+    claiming = (name for name in MACHINES for test in tests if f"/test_{name}" in test or f"[{name}]" in test)
+    return next(claiming, BUGS[bug].part if find_walk(BUGS[bug]) else "cluster")
 
 
 @click.command(help=__doc__)
-@click.argument("names", nargs=-1, type=click.Choice(["list", *MACHINES]), metavar="[list|MACHINE]...")
+@click.argument("names", nargs=-1, type=click.Choice(["list", *NAMES]), metavar="[list|MACHINE]...")
 @click.option("--time", "time_ms", type=DurationMs(), help="Keep searching for this long.  [default: 5m with --bug]")
 @click.option("--bug", metavar="NAME", help="Inject this seeded bug.")
 @click.option("--seed", type=int, default=lambda: random.randrange(10**6), help="The first seed.  [default: random]")
@@ -63,13 +62,13 @@ def _choose_machine(bug: str) -> str:
 def main(*, names: Sequence[str], time_ms: int | None, bug: str | None, seed: int, jobs: int) -> None:
     """Stop at the first counterexample."""
     if "list" in names:
-        click.echo("\n".join(MACHINES))
+        click.echo("\n".join(NAMES))
         return
     if bug:
         chosen = _choose_machine(bug)
         names, time_ms = names or [chosen], time_ms or BUG_SEARCH_MS
         click.echo(textwrap.fill(f"Seeded bug: {BUGS[bug].what}.", WIDTH))
-    totals, cpu_s = {name: Counter[str]() for name in names or MACHINES}, 0.0
+    totals, cpu_s = {name: Counter[str]() for name in names or NAMES}, 0.0
     reached = Counter[str]()
     click.echo(f"Searching: {', '.join(totals)}")
     for name, batch_seed, batch in search(list(totals), seed, time_ms or 0, jobs, bug):
@@ -79,7 +78,8 @@ def main(*, names: Sequence[str], time_ms: int | None, bug: str | None, seed: in
         examples = totals[name]["examples"]
         if batch.failure:
             click.echo("\n".join(["", *batch.steps, *batch.final_steps, "", batch.failure, ""]))
-            click.echo(f"Found in {examples} examples and {cpu_s:.0f} CPU seconds; shrunk in {batch.shrink_s:.0f}.")
+            shrunk = f"; shrunk in {batch.shrink_s:.0f}" if name in MACHINES else ""
+            click.echo(f"Found in {examples} examples and {cpu_s:.0f} CPU seconds{shrunk}.")
             click.echo(f"Repeat: make properties ONLY={name} SEED={batch_seed}" + f" BUG={bug}" * bool(bug))
             if bug and name == "cluster" and (violation := replay(batch.steps[1:-1])):  # only workers have the bug
                 raise click.ClickException(f"these steps also fail without the seeded bug:\n{violation}")
