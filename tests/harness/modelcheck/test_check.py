@@ -209,7 +209,7 @@ def test_tutorial_edits_produce_the_documented_violations(tmp_path: Path) -> Non
     tutorial = (CHECK.parents[1] / "spec" / "guide" / "model-checking.md").read_text()
     copy = re.findall(r"```sh\n(mkdir.*?)```", tutorial, re.DOTALL)[0]
     exercises = re.findall(r"\$ (sed .*)\n\$ (.*)\n\.\.\.\n(Result: .*)\nSteps: ([^.]*)", tutorial)
-    assert len(exercises) == 3
+    assert len(exercises) == 4
     for edit, command, result, steps in exercises:
         script = f"{copy}{edit}\n{command}".replace(".build", str(tmp_path))
         done = subprocess.run(
@@ -221,20 +221,34 @@ def test_tutorial_edits_produce_the_documented_violations(tmp_path: Path) -> Non
 
 
 @pytest.mark.slow
-def test_check_script_reflects_spec_edits_without_needing_python(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("edit", "one_owner", "details"),
+    [
+        (("handoff/MCTwoMoves.cfg", "{a, b, c}", "{a, b}"), "valid", "see tla/Placement.cfg 1388 states"),
+        (
+            ("handoff/MoveRule.tla", r"earlier \cup last", "IF earlier = {} THEN last ELSE earlier"),
+            "invalid",
+            "See .build/check/MCTwoMoves.out",
+        ),
+    ],
+)
+def test_check_script_reflects_spec_edits_without_needing_python(
+    tmp_path: Path, edit: tuple[str, str, str], one_owner: str, details: str
+) -> None:
     tla, tools = shutil.copytree(CHECK.parent, tmp_path / "tla", symlinks=True), find_tools()
     (tmp_path / "harness").mkdir()
     for name, old, new in (
         ("membership/ReplicatedLog.tla", "Quorum(Holders(r, k))", "TRUE"),
         ("handoff/LIVEExclusiveHandoff.cfg", "MaxCrashes = 0", "MaxCrashes = 3"),
         ("Placement.cfg", "{a, b, c}", "{a, b}"),
+        edit,
     ):
         (tla / name).write_text((tla / name).read_text().replace(old, new))
     environment = os.environ | {"TLA2TOOLS_JAR": str(tools.jar), "JAVA_HOME": str(tools.java.parents[1])}
     done = subprocess.run([tla / "check"], cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
     assert (done.returncode != 0, done.stderr) == (True, "")
-    assert re.findall(r"^  (\w+)", done.stdout, re.MULTILINE) == ["invalid", "error", "valid"]
-    for text in ("DurableMembership is violated", "Add Incarnations", "see tla/Placement.cfg 1388 states"):
+    assert re.findall(r"^  (\w+)", done.stdout, re.MULTILINE) == ["invalid", "error", one_owner]
+    for text in ("DurableMembership is violated", "Add Incarnations", details):
         assert text in " ".join(done.stdout.split())
 
 
