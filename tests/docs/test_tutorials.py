@@ -68,5 +68,7 @@ def test_search_finds_its_bug(name: str, monkeypatch: pytest.MonkeyPatch) -> Non
     for variable in ("MAKEFLAGS", "ONLY"):  # `make verify ONLY=controls` would pass its selection on
         monkeypatch.delenv(variable, raising=False)
     commands = COMMAND.findall((GUIDE / f"{name}.md").read_text())
-    ((command, quoted),) = (each for each in commands if each[0].startswith("make properties"))
-    assert quoted.splitlines()[0] in run(f"{command} --assume-old=setup-pytest", REPOSITORY)
+    searches = [each for each in commands if each[0].startswith("make properties")]
+    assert searches
+    for command, quoted in searches:
+        assert quoted.splitlines()[0] in run(f"{command} --assume-old=setup-pytest", REPOSITORY)

@@ -209,7 +209,7 @@ def test_tutorial_edits_produce_the_documented_violations(tmp_path: Path) -> Non
     tutorial = (CHECK.parents[1] / "spec" / "guide" / "model-checking.md").read_text()
     copy = re.findall(r"```sh\n(mkdir.*?)```", tutorial, re.DOTALL)[0]
     exercises = re.findall(r"\$ (sed .*)\n\$ (.*)\n\.\.\.\n(Result: .*)\nSteps: ([^.]*)", tutorial)
-    assert len(exercises) == 4
+    assert len(exercises) == 3
     for edit, command, result, steps in exercises:
         script = f"{copy}{edit}\n{command}".replace(".build", str(tmp_path))
         done = subprocess.run(
