@@ -249,7 +249,7 @@ def leases_count_from_an_answered_renewal(state: ProofState, host: Host) -> Iter
     for number in answered - renewals.keys():
         yield f"a leader has answered renewal {number} of {host.name}, which was never sent"
     bases_ms = (renewals[number].clock_ms for number in reversed(renewals) if number in answered)
-    if host.has_lease and host.protocol._base_ms not in bases_ms:
+    if host.has_lease and not any(each == host.protocol._base_ms for each in bases_ms):
         yield f"the lease of {host.name} does not count from when it sent an answered renewal"
 
 
