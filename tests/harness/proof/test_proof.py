@@ -35,7 +35,7 @@ def test_prover_and_tlc_agree_on_successors() -> None:
         (
             "ExclusiveHandoff",
             "closing_counts_as_deregistration",
-            "ExclusiveHandoff.tla:226:39: no declared element kind",
+            "ExclusiveHandoff.tla:227:39: no declared element kind",
         ),
         ("RetainedActors", "log_forgets_retained_actors", "OthersAreClear after Confirm"),
         ("RetainedActors", "middle_owner_not_pending", "OthersAreClear after Move"),
