@@ -172,6 +172,7 @@ def main(
                 try:
                     costs = asyncio.run(measure(binaries[side], count, each, quota))
                 except (TimeoutError, ProcessError) as error:
+                    show(results, quota)
                     raise click.ClickException("\n".join([str(error), *getattr(error, "__notes__", [])])) from None
                 for what, cost in costs.items():
                     results.setdefault((count, each, what), {}).setdefault(side, []).append(cost)

@@ -16,7 +16,18 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from prometheus_client import CollectorRegistry
 
-from callboard.host import Actor, ActorFailedError, CallError, Host, HostSettings, MemoryStore, OwnedKey, method, owned
+from callboard.host import (
+    Actor,
+    ActorFailedError,
+    CallError,
+    Host,
+    HostSettings,
+    MemoryStore,
+    OwnedKey,
+    PostgresStore,
+    method,
+    owned,
+)
 from callboard.host.common.errors import GrantLostError, StaleFenceError, StoreUnavailableError, VersionConflictError
 from callboard.host.common.logs import TurnWarnings
 from callboard.host.common.stats import Histogram
@@ -350,3 +361,25 @@ async def test_failure_that_is_not_a_bug_stays_a_warning(
     warnings.log_failure("turn", kind("cause"), reaches_caller=False)
     warnings.flush()
     assert [(each.levelname, each.exc_info) for each in caplog.records] == [("WARNING", None)]
+
+
+async def test_outage_in_a_task_group_stays_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+    warnings = TurnWarnings()
+    for others in ([], [KeyError()]):
+        warnings.log_failure("turn", ExceptionGroup("", [StoreUnavailableError(), *others]), reaches_caller=False)
+    warnings.flush()
+    assert [each.levelname for each in caplog.records] == ["WARNING", "ERROR"]
+
+
+async def test_handlers_get_a_bounded_and_encodable_traceback(caplog: pytest.LogCaptureFixture) -> None:
+    warnings = TurnWarnings()
+    warnings.log_failure("turn", ValueError("\udcff" + "x" * 900_000), reaches_caller=True)
+    warnings.flush()
+    assert 0 < len(caplog.text.encode()) < 20_000
+
+
+@pytest.mark.parametrize("query", ["", "?sslmode=bogus"])
+def test_rejected_store_setting_leaves_no_password_in_frames(query: str) -> None:
+    with pytest.raises(ValueError, match=r"sslmode|connections_max") as raised:
+        PostgresStore(f"postgresql://app:hunter2@db/shop{query}", connections_max=0)
+    assert "hunter2" not in repr([dict(each.locals) for each in raised.traceback])

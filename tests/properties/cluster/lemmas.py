@@ -4,7 +4,8 @@ Two owners need a bug and unlucky timing, but the bug alone usually breaks a lem
 code has left the proof, even if no client has noticed. Find the cause before you weaken a lemma.
 
 Each function yields the evidence against its lemma. ExclusiveProof has no retained actors, so its lemmas apply to the
-rest of a slot.
+rest of a slot. A check may cover only some conjuncts: MessagesAreOld omits proposals, EarlierGrantsAreSpent leaves the
+order of tokens to GrantsToOwners, and a version that a host reports is compared only once a slot has moved.
 """
 
 from __future__ import annotations

@@ -17,6 +17,7 @@ from callboard.util.log_throttle import RejectionThrottle
 from callboard.util.stderr import write_stderr
 
 RECORDS_PER_MINUTE = 60
+_NOT_BUGS = (StoreUnavailableError, GrantLostError, StaleFenceError, VersionConflictError)
 
 
 class _FieldsLogger(logging.LoggerAdapter[logging.Logger]):
@@ -38,7 +39,16 @@ class _FieldsLogger(logging.LoggerAdapter[logging.Logger]):
 
 def get_logger(name: str) -> Any:
     """Return a standard logger, wrapped to accept fields as keyword arguments."""
-    return _FieldsLogger(logging.getLogger(name), {})
+    logger = logging.getLogger(name)
+    logger.addFilter(_format_exception)
+    return _FieldsLogger(logger, {})
+
+
+def _format_exception(record: logging.LogRecord) -> bool:
+    """Give every handler a traceback that is bounded and can be encoded. Formatters reuse `exc_text`."""
+    if record.exc_info and record.exc_info[1] is not None:
+        record.exc_text = format_traceback(record.exc_info[1])
+    return True
 
 
 class _LastResort(logging.Handler):
@@ -57,8 +67,6 @@ class _LastResort(logging.Handler):
             at = dt.datetime.fromtimestamp(record.created, dt.UTC)
             line = f"{at:%Y-%m-%dT%H:%M:%S}.{at.microsecond // 1000:03}Z {record.levelname} {record.getMessage()}"
             stamped = logging.makeLogRecord(record.__dict__ | {"msg": line, "args": ()})
-            if record.exc_info and record.exc_info[1] is not None:
-                stamped.exc_text = format_traceback(record.exc_info[1])  # which limits its length
             if not write_stderr(f"{self.format(stamped)}\n"):
                 logging.lastResort.handle(stamped)
 
@@ -82,6 +90,8 @@ class TurnWarnings:
         Cancellation, lost ownership and store outages are not actor bugs, so they are warnings without `exc_info`. An
         outage fails many turns, and is logged once a minute.
         """
+        while isinstance(error, BaseExceptionGroup) and error.split(_NOT_BUGS)[1] is None:  # from a task group
+            error = error.exceptions[0]
         if isinstance(error, StoreUnavailableError):
             if self._outages.is_due("store", str(error), asyncio.get_running_loop().time()):
                 self.warn("turns fail because the state store is unavailable", turn=turn, error=str(error))

@@ -287,6 +287,18 @@ async def uneven(load: Load, *, cheap_wait_ms: int = 100, wait_ms: int = 100, sa
     return load.count_served(ends_s) / (40 * 30)
 
 
+async def slow_cache_misses(load: Load) -> float:
+    """At the start of a burst, the CPU is idle, and only cache hits have ended. The estimate is true nonetheless."""
+
+    def call() -> Awaitable[None]:
+        return load.work(2000, 100) if load.random.random() < 0.75 else load.work(1, 0)
+
+    for _ in range(50):
+        await call()
+    await load.burst(300, call)
+    return len(load.served_s) * 0.075 / 10
+
+
 async def slow_store(load: Load) -> float:
     """The CPU idles while calls wait for the store. When the store recovers, the host needs its estimate again."""
     loop = asyncio.get_running_loop()

@@ -1,6 +1,7 @@
 """One table of load shapes: admission control must leave a healthy host alone, and keep an overloaded one useful.
 
-To compare two designs, run this with `-s`, which prints each result, and with other values of SHAPES_SEED.
+To compare two designs, run this with `-s`, which prints each result. SHAPES_SEED selects other arrivals, but the
+thresholds for overload fit only the default seed.
 """
 
 from __future__ import annotations
@@ -58,6 +59,7 @@ SHAPES: dict[str, tuple[Callable[[Load], Awaitable[float | None]], float | None]
     "2x, child task": (partial(steady, factor=2, children=1, timeout_ms=2000), 0.7),
     "2x, uneven": (uneven, 0.67),
     "2x, cache misses": (partial(uneven, cheap_wait_ms=1, wait_ms=500), 0.6),
+    "a burst of slow cache misses": (shapes.slow_cache_misses, 0.5),
     "2x, slow store": (shapes.slow_store, 0.4),
     "2x, busy loop": (shapes.busy_loop, 0.5),
     "3x, five steps": (partial(steady, factor=3, wait_ms=20, cpu_ms=20, steps=5), 0.9),
@@ -79,6 +81,7 @@ async def test_load_is_shed_only_above_capacity(name: str) -> None:
         goodput = running.result() or 0
         unknown = sum(not each.definite for each in load.errors)
         print(f"\n{name}: served {len(load.served_s)}, failed {len(load.errors)}, unknown {unknown}, {goodput=:.2f}")
+        await cluster.advance(15_000)  # the callers may have given up on a host that is still blocked
         assert "lease" not in cluster.hosts["host-1"].runtime.stats.deactivations
     assert not light.errors
     if goodput_min is None:
