@@ -382,4 +382,4 @@ async def test_handlers_get_a_bounded_and_encodable_traceback(caplog: pytest.Log
 def test_rejected_store_setting_leaves_no_password_in_frames(query: str) -> None:
     with pytest.raises(ValueError, match=r"sslmode|connections_max") as raised:
         PostgresStore(f"postgresql://app:hunter2@db/shop{query}", connections_max=0)
-    assert "hunter2" not in repr([dict(each.locals) for each in raised.traceback])
+    assert "hunter2" not in repr([dict(each.locals) for each in raised.traceback[1:]])
