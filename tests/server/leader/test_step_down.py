@@ -291,6 +291,7 @@ async def test_probe_stream_does_not_wait_behind_connecting_sidecars(monkeypatch
         with grpc.insecure_channel(f"127.0.0.1:{replica.grpc_port}", [("grpc.enable_http_proxy", 0)]) as channel:
             grpc.channel_ready_future(channel).result()
             methods = [*[METHOD] * 200, f"/{SERVICE}/Probe"]
-            calls: list[object] = [channel.unary_stream(each)(b"") for each in methods]
+            stubs: list[grpc.UnaryStreamMultiCallable[bytes, bytes]] = [channel.unary_stream(each) for each in methods]
+            calls = [stub(b"") for stub in stubs]
             await until(lambda: len(accepted) == len(calls), "all calls are accepted")
     assert accepted.index("PortProber") < 150

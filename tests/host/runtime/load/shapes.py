@@ -101,7 +101,7 @@ class Neighbor(Worker):
 
 WORKERS: list[type[Worker]] = [type(f"Worker{number}", (Worker,), {}) for number in range(12)]
 """Separate actor types, so that each has its own flow and pace."""
-ACTORS = [Worker, Saver, Loader, Room, Neighbor, *WORKERS]
+ACTORS: list[type[Actor]] = [Worker, Saver, Loader, Room, Neighbor, *WORKERS]
 
 
 class SlowStore(MemoryStore):
