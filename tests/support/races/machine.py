@@ -259,7 +259,9 @@ def _no_exception_logged() -> Iterator[None]:
             yield
     finally:
         logger.removeHandler(handler)
-    logged = [*(each for each in records if each.exc_info), *(each for each in lines if "exc_info" in each)]
+    # The scripts make turns fail on purpose, and each machine checks their outcomes.
+    internal = [each for each in records if not each.getMessage().startswith("an actor raised an exception")]
+    logged = [*(each for each in internal if each.exc_info), *(each for each in lines if "exc_info" in each)]
     assert not logged, f"an exception was logged: {logged}"
 
 
