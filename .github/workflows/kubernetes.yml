@@ -20,7 +20,7 @@ jobs:
         with:
           version: v0.30.0
           cluster_name: callboard
-          config: harness/kubernetes/kind.yaml
+          config: harness/deployments/kubernetes/kind.yaml
       - name: Install cert-manager and its CSI driver
         run: |
           gh release download v1.18.2 --repo cert-manager/cert-manager --pattern cert-manager.yaml --output - |

@@ -123,7 +123,7 @@ class CheckedStateMachine:
         call_outside(self.world.on_restored, self.process, before, self.state_machine.state)
 
 
-@define(eq=False, slots=False)  # without slots, harness/conformance/runs.py can make `propose` reject commands
+@define(eq=False, slots=False)  # without slots, harness/traces/runs.py can make `propose` reject commands
 class ObservedEngine:
     """Wraps an engine to perturb its responses and record the times of successful quorum checks."""
 

@@ -69,17 +69,17 @@ def plan_parts(size: str, jobs: int) -> list[Part]:
     simulate = f"harness.simulation --jobs {jobs}"
     simulated = sized(f"{simulate} --seeds", "1-2", "1-1000", "1-5000")
     embedded = sized(f"{simulate} --embedded --seeds", "1-2", "1-400", "1-1600")
-    matrix = sized(f"harness.matrix --jobs {jobs}", "leader/port/refused --seeds 1")
+    matrix = sized(f"harness.simulation.matrix --jobs {jobs}", "leader/port/refused --seeds 1")
     live = f"pytest -v -n {jobs} --maxschedchunk 1 tests/faults/test_live.py -m"
     faults = sized(f"{live} live", "-k leaders-and-hosts-fail", "--fault-seeds 1-5", "--fault-seeds 1-24")
     controls = sized(f"{live} control tests/docs/test_tutorials.py", "-k task_exception_is_not_retrieved")
     proofs = sized("harness.proof.theorems", "--module Leases", "--mutants")
     traces = [
-        sized("harness.conformance", "--spec Membership", "--runs 200 --slots 6"),
-        sized("harness.conformance --source processes", "--spec ExclusiveHandoff --slots 2", "--slots 16"),
+        sized("harness.traces", "--spec Membership", "--runs 200 --slots 6"),
+        sized("harness.traces --source processes", "--spec ExclusiveHandoff --slots 2", "--slots 16"),
     ]
     bugs = sized(f"tests.seeded_bugs --jobs {jobs}", "--quick high_water_mark_is_lost", "--quick", "")
-    machines = sized(f"harness.machines --jobs {jobs}", "tutorial")
+    machines = sized(f"harness.deployments.network --jobs {jobs}", "tutorial")
     sidecars = sized("harness.benchmarks.sidecars", "--sidecars 4 --types 1 --runs 1")
     benchmarks = [
         sized("harness.benchmarks.durable", "-w cold --runs 1 --seconds 0.1", "", "--seconds 3"),
@@ -108,13 +108,15 @@ def plan_parts(size: str, jobs: int) -> list[Part]:
         Part("proofs", "safety proofs and their mutants", 6, [proofs]),
         Part("traces", "trace validation against the specification", 29, traces),
         Part("bugs", "every seeded bug is caught", 16, [bugs]),
-        Part("rehearsal", "upgrades, lost disks and restores under load", 7, ["harness.runbooks.rehearsal"]),
+        Part(
+            "rehearsal", "upgrades, lost disks and restores under load", 7, ["harness.deployments.runbooks.rehearsal"]
+        ),
         Part("machines", "network faults on several machines", 11, [machines]),
         Part("compatibility", "other versions, and monitoring agents", 60, compatibility),
         Part("benchmarks", "throughput, latency and recovery times", 35, benchmarks),
         Part("dapr", "comparison with Dapr", 15, [sidecars], needs="DAPR_PLACEMENT"),
         Part("daprd", "real Dapr sidecars", 12, ["harness.dapr.daprd"], needs="DAPRD"),
-        Part("kubernetes", "the manifests", 5, ["harness.kubernetes"], needs="CALLBOARD_KUBE_CONTEXT"),
+        Part("kubernetes", "the manifests", 5, ["harness.deployments.kubernetes"], needs="CALLBOARD_KUBE_CONTEXT"),
     ]
 
 

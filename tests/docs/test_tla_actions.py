@@ -11,11 +11,11 @@ from pathlib import Path
 
 import pytest
 
-from harness.conformance.gather import SUBJECTS
-from harness.conformance.traces import list_actions
 from harness.modelcheck.manifest import load_suite
 from harness.modelcheck.modules import read_used_modules
 from harness.modelcheck.tlamodule import parse_module
+from harness.traces.gather import SUBJECTS
+from harness.traces.traces import list_actions
 
 ROOT = Path(__file__).parents[2]
 HANDOFF, HOST = "tla/handoff/ExclusiveHandoff.tla", "impl/callboard/core/hosts/host.py"

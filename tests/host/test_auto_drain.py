@@ -25,8 +25,8 @@ from callboard.testing.cluster import ADMIN, NAMESPACE, REPLICA_PORT
 from callboard.testing.virtual_time import Processor, compute, current_process
 from callboard.transport.identity import HostIdentity
 from harness.cluster.certificates import CertificateAuthority
-from harness.matrix.workload import Application, keep_busy
 from harness.seeded_bugs import BUGS, inject_bug
+from harness.simulation.matrix.workload import Application, keep_busy
 from tests.support.metrics import find_lasting_alerts, scrape_cluster
 from tests.support.replicas import make_host, run_replica_group, until
 

@@ -24,13 +24,13 @@ from typing import NoReturn
 from attrs import evolve, frozen
 
 from callboard.core.state.versions import Policy
-from harness.conformance.gather import SUBJECTS, TraceSet
 from harness.faults.campaign import find
 from harness.faults.scenarios import CONTROLS
 from harness.modelcheck.traces import validate_traces
 from harness.seeded_bugs import BUGS, Bug, Scope, inject_bug
 from harness.simulation.plan import draw
 from harness.simulation.run import run_plan
+from harness.traces.gather import SUBJECTS, TraceSet
 from tests.properties.cluster.machine import ClusterMachine
 from tests.properties.reference.machines import find_machine, find_walk, search_walks
 from tests.properties.search import run_batch

@@ -8,7 +8,7 @@ import pytest
 from attrs import evolve
 
 from callboard.testing import ActorTestCluster
-from harness.matrix.workload import MIX, Application, CallerClass, call_mix, find_worst_class, keep_busy
+from harness.simulation.matrix.workload import MIX, Application, CallerClass, call_mix, find_worst_class, keep_busy
 
 pytestmark = [pytest.mark.virtual_time, pytest.mark.slow]
 

@@ -26,7 +26,7 @@
 \* Above an action, @code names its Python function, and @check a model in which TLC takes it.
 \* The hosts are Dapr's sidecars, so their @code is the harness's model, which checks versions more strictly.
 \* To check the code against this module, after `make setup`:
-\*     .venv/bin/python -m harness.conformance --spec BarrierDissemination
+\*     .venv/bin/python -m harness.traces --spec BarrierDissemination
 \*     .venv/bin/python -m pytest tests/properties/reference/test_machines.py -k barrier
 EXTENDS Naturals, FiniteSets, Sequences
 
@@ -282,7 +282,7 @@ NewLeader ==
 (* The hosts.                                                              *)
 
 \* A process starts as a new incarnation with no state.
-\* @code: harness/conformance/model_sidecar.py::ModelSidecar.handle
+\* @code: harness/traces/model_sidecar.py::ModelSidecar.handle
 \* @check: tla/check MCBarrierDissemination_TwoSteps
 \* @actor: host h
 Start(h) ==
@@ -291,7 +291,7 @@ Start(h) ==
     /\ UNCHANGED <<replicated, soft, session, locked, lk, installed, table, active, net, took>>
 
 \* The host opens a stream and says hello.
-\* @code: harness/conformance/model_sidecar.py::ModelSidecar.handle
+\* @code: harness/traces/model_sidecar.py::ModelSidecar.handle
 \* @check: tla/check MCBarrierDissemination_TwoSteps
 \* @actor: host h
 Connect(h) ==
@@ -301,7 +301,7 @@ Connect(h) ==
     /\ UNCHANGED <<replicated, soft, up, locked, lk, installed, table, active, took>>
 
 \* The host notices a broken stream. It blocks calls and stops its actors, but keeps its table.
-\* @code: harness/conformance/model_sidecar.py::ModelSidecar.handle
+\* @code: harness/traces/model_sidecar.py::ModelSidecar.handle
 \* @check: tla/check MCBarrierDissemination_TwoSteps
 \* @actor: host h
 SessionEnds(h) ==
@@ -316,7 +316,7 @@ SessionEnds(h) ==
 Heard(h) == IF LateOrders THEN 1..Len(net[h]) ELSE {session[h]} \ {0}
 
 \* Lock: hold back new calls, unless this very version is installed already.
-\* @code: harness/conformance/model_sidecar.py::ModelSidecar._apply_order
+\* @code: harness/traces/model_sidecar.py::ModelSidecar._apply_order
 \* @check: tla/check MCBarrierDissemination_TwoSteps
 \* @actor: host h
 RecvLock(h) ==
@@ -334,7 +334,7 @@ RecvLock(h) ==
     /\ UNCHANGED <<replicated, soft, up, session, installed, table, active>>
 
 \* Update: install the locked version, and stop actors that moved before acknowledging.
-\* @code: harness/conformance/model_sidecar.py::ModelSidecar._apply_order
+\* @code: harness/traces/model_sidecar.py::ModelSidecar._apply_order
 \* @check: tla/check MCBarrierDissemination_TwoSteps
 \* @actor: host h
 RecvUpdate(h) ==
@@ -353,7 +353,7 @@ RecvUpdate(h) ==
     /\ UNCHANGED <<replicated, soft, up, session, locked, lk>>
 
 \* Unlock: resume serving if the order matches the installed table and no later lock arrived.
-\* @code: harness/conformance/model_sidecar.py::ModelSidecar._apply_order
+\* @code: harness/traces/model_sidecar.py::ModelSidecar._apply_order
 \* @check: tla/check MCBarrierDissemination_TwoSteps
 \* @actor: host h
 RecvUnlock(h) ==

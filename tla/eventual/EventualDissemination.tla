@@ -20,7 +20,7 @@
 
 \* Above an action, @code names its Python function, and @check a model in which TLC takes it.
 \* To check the code against this module, after `make setup`:
-\*     .venv/bin/python -m harness.conformance --spec EventualDissemination
+\*     .venv/bin/python -m harness.traces --spec EventualDissemination
 \*     .venv/bin/python -m pytest tests/core/hosts/test_walks.py -k eventual
 EXTENDS Naturals, FiniteSets, Sequences
 

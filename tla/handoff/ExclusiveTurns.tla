@@ -11,7 +11,7 @@
 
 \* Above an action, @code names its Python function, and @check a model in which TLC takes it.
 \* To check the code against this module, after `make setup`:
-\*     .venv/bin/python -m harness.conformance --spec ExclusiveHandoff
+\*     .venv/bin/python -m harness.traces --spec ExclusiveHandoff
 \*     .venv/bin/python -m pytest tests/core/hosts/test_host.py tests/host/stores/test_stores.py
 EXTENDS ExclusiveHandoff
 

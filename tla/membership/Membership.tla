@@ -24,7 +24,7 @@
 
 \* Above an action, @code names its Python function, and @check a model in which TLC takes it.
 \* To check the code against this module, after `make setup`:
-\*     .venv/bin/python -m harness.conformance --spec Membership
+\*     .venv/bin/python -m harness.traces --spec Membership
 \*     .venv/bin/python -m pytest tests/properties/reference/test_machines.py::TestMembership
 EXTENDS Naturals, FiniteSets
 

@@ -17,7 +17,7 @@
 \* Above an action, @code names its Python function, and @check a model in which TLC takes it.
 \* Log!Name is defined in ReplicatedLog.tla. The code of those steps guards the PySyncObj library, which runs Raft.
 \* To check the code against this module, after `make setup`:
-\*     .venv/bin/python -m harness.conformance --spec RaftMembership
+\*     .venv/bin/python -m harness.traces --spec RaftMembership
 \*     .venv/bin/python -m pytest tests/consensus/pysyncobj_engine/test_walks.py tests/server/leader/test_proposer.py
 EXTENDS Integers, FiniteSets, Sequences
 

@@ -98,7 +98,9 @@ def test_schedules_are_valid_and_cover_all_faults(tmp_path: Path) -> None:
     ],
 )
 def test_invalid_schedule_is_rejected(changes: dict[str, Any], complaint: str, tmp_path: Path) -> None:
-    example = json.loads((REPOSITORY / "harness" / "README.md").read_text().split("```json")[1].split("```")[0])
+    example = json.loads(
+        (REPOSITORY / "harness" / "faults" / "README.md").read_text().split("```json")[1].split("```")[0]
+    )
     options = argparse.Namespace(fault_schedule=[tmp_path / SCHEDULE])
     (tmp_path / SCHEDULE).write_text(json.dumps(example))
     assert len(select_schedules(options)) == 1

@@ -31,8 +31,8 @@ from callboard.transport.tls import CertificateReloader
 from harness.cluster.certificates import CertificateAuthority, replica_identity
 from harness.cluster.etcd import EtcdCluster
 from harness.dapr.fleet import METHOD
-from harness.matrix.workload import keep_busy
 from harness.seeded_bugs import BUGS, inject_bug
+from harness.simulation.matrix.workload import keep_busy
 from tests.support.cart import Cart
 from tests.support.claims import catching
 from tests.support.doctor import diagnose

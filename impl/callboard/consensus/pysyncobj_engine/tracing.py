@@ -1,6 +1,6 @@
 """Trace events for a replica's log changes, applied entries and acknowledgements.
 
-harness/conformance/README.md lists the events.
+harness/traces/README.md lists the events.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 At the end of `handle`, a protocol calls its sink once per action, with the fields that identify the step: who acted,
 the arguments and the resulting state. Most actions are derived from effects; `_trace_step` records the rest.
-`harness.conformance` projects the events onto single slots and checks them with TLC. Its README lists all events.
+`harness.traces` projects the events onto single slots and checks them with TLC. Its README lists all events.
 
 Fields are JSON-serializable. Host events include `incarnation`, and leader events include `namespace` and `epoch`.
 Where time matters, `now_ms` is the emitter's own clock reading.

@@ -1,0 +1,1 @@
+"""Tests of real deployments: networks, Kubernetes and operational procedures."""
