@@ -42,8 +42,8 @@ from harness.benchmarks.hosts import (
     render_crashes,
     share_table_work,
 )
-from harness.simulation.embedded import EmbeddedGroup
-from harness.simulation.replicas import PORT, make_replica
+from harness.simulation.environment.embedded import EmbeddedGroup
+from harness.simulation.environment.replicas import PORT, make_replica
 from harness.simulation.run import disable_gc
 from harness.simulation.starvation import NAMESPACE, REPLICAS, StarvedCluster
 

@@ -15,8 +15,8 @@ from attrs import define, field
 
 from callboard.cli.dependent import exit_with_parent
 from harness.seeded_bugs import BUGS, inject_bug
+from harness.simulation.environment.perturbations import Perturbation
 from harness.simulation.goals import list_goals
-from harness.simulation.perturbations import Perturbation
 from harness.simulation.plan import QuietKind, draw
 from harness.simulation.run import Result, run_plan
 

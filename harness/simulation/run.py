@@ -19,22 +19,22 @@ from callboard.testing.shared_log import SharedLog
 from harness.checkers.history import Outcome, Phase
 from harness.checkers.verdict import Verdict
 from harness.checkers.violation import PropertyViolation
-from harness.simulation.callers import PLANNED_ERRORS, Caller
-from harness.simulation.checkers import run_checkers
-from harness.simulation.convergence import settle
-from harness.simulation.disk_faults import DiskFaults
-from harness.simulation.faults import Faults
-from harness.simulation.hosts import HostProcess
-from harness.simulation.leaks import check_nothing_left
-from harness.simulation.log_checker import LogChecker
-from harness.simulation.logs import capture_logs
-from harness.simulation.operators import Operator
-from harness.simulation.owned_keys import check_keys_run
-from harness.simulation.perturbations import PerturbedLoop
+from harness.simulation.checkers.convergence import settle
+from harness.simulation.checkers.history import run_checkers
+from harness.simulation.checkers.leaks import check_nothing_left
+from harness.simulation.environment.hosts import HostProcess
+from harness.simulation.environment.logs import capture_logs
+from harness.simulation.environment.perturbations import PerturbedLoop
+from harness.simulation.environment.world import CALLS, REMINDERS, World
+from harness.simulation.faults.disk import DiskFaults
+from harness.simulation.faults.injector import Faults
+from harness.simulation.monitors.log import LogChecker
+from harness.simulation.monitors.retries import Waste
+from harness.simulation.monitors.rounds import check_rounds
 from harness.simulation.plan import Plan
-from harness.simulation.retry_checker import Waste
-from harness.simulation.rounds import check_rounds
-from harness.simulation.world import CALLS, REMINDERS, World
+from harness.simulation.workloads.callers import PLANNED_ERRORS, Caller
+from harness.simulation.workloads.operators import Operator
+from harness.simulation.workloads.owned_keys import check_keys_run
 
 START_S = 2.0
 """Warm-up time before the fault phase."""

@@ -21,10 +21,10 @@ from callboard.system import System
 from callboard.testing.virtual_time import Process, Processor, VirtualLoop, advance
 from harness.checkers.violation import PropertyViolation
 from harness.cluster.no_actors import NoActors
-from harness.simulation.embedded import EmbeddedGroup
+from harness.simulation.environment.embedded import EmbeddedGroup
+from harness.simulation.environment.replicas import PORT, make_replica
+from harness.simulation.environment.transport import CountingNetwork
 from harness.simulation.goals import DiskGoal
-from harness.simulation.replicas import PORT, make_replica
-from harness.simulation.transport import CountingNetwork
 
 REPLICAS = ("r1", "r2", "r3")
 NAMESPACE = "shop"

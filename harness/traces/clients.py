@@ -17,7 +17,7 @@ from callboard.core.state.records import ReplicatedState
 from callboard.core.state.sidecar_records import SidecarRecord
 from callboard.core.state.tracing import TraceSink, describe_sidecar_table
 from callboard.server.leader.proposer import ProposalLimits, Proposer
-from harness.simulation.world import ReplicaProcess
+from harness.simulation.environment.world import ReplicaProcess
 from harness.traces.simulation import TracedWorld
 
 NAMESPACE = "default"

@@ -16,8 +16,8 @@ from callboard.core.state import membership as replicated
 from callboard.core.state.slot_records import HandoffSettings
 from callboard.core.state.versions import Policy
 from callboard.testing.shared_log import LogTimes
+from harness.simulation.environment.world import ReplicaProcess
 from harness.simulation.plan import Fault, Kinds, Plan, generate_faults
-from harness.simulation.world import ReplicaProcess
 from harness.traces.clients import run_clients
 from harness.traces.simulation import Recording, TracedWorld, record
 

@@ -18,15 +18,15 @@ from callboard.core.state.tracing import Fields, TraceSink
 from callboard.system import System
 from callboard.testing.virtual_time import START_S, current_process
 from harness.checkers.history import Recorder
-from harness.simulation.disk_faults import DiskFaults
-from harness.simulation.embedded import EmbeddedGroup
-from harness.simulation.faults import Faults
-from harness.simulation.hosts import HostProcess
-from harness.simulation.logs import capture_logs
-from harness.simulation.perturbations import PerturbedLoop
+from harness.simulation.environment.embedded import EmbeddedGroup
+from harness.simulation.environment.hosts import HostProcess
+from harness.simulation.environment.logs import capture_logs
+from harness.simulation.environment.perturbations import PerturbedLoop
+from harness.simulation.environment.sidecars import SidecarProcess
+from harness.simulation.environment.world import ReplicaProcess, World
+from harness.simulation.faults.disk import DiskFaults
+from harness.simulation.faults.injector import Faults
 from harness.simulation.plan import Plan
-from harness.simulation.sidecars import SidecarProcess
-from harness.simulation.world import ReplicaProcess, World
 from harness.traces.model_sidecar import ModelSidecar
 from harness.traces.tracelines import Record, deduplicate_entries
 

@@ -19,7 +19,7 @@ from callboard.protos.generated import console_pb2, relays_pb2
 from callboard.testing.virtual_time import step
 from callboard.transport import StatusError
 from harness.seeded_bugs import BUGS, inject_bug
-from harness.simulation.replicas import PORT
+from harness.simulation.environment.replicas import PORT
 from tests.support.cart import Cart
 from tests.support.datacenter import open_datacenter
 

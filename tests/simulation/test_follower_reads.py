@@ -6,13 +6,13 @@ import asyncio
 
 from callboard.consensus.pysyncobj_engine.options import CoreSettings
 from callboard.protos.generated import admin_pb2
-from harness.simulation.embedded import EmbeddedGroup
-from harness.simulation.logs import capture_logs
-from harness.simulation.operators import ask
-from harness.simulation.perturbations import PerturbedLoop
+from harness.simulation.environment.embedded import EmbeddedGroup
+from harness.simulation.environment.logs import capture_logs
+from harness.simulation.environment.perturbations import PerturbedLoop
+from harness.simulation.environment.replicas import PORT
+from harness.simulation.environment.world import World
 from harness.simulation.plan import Plan
-from harness.simulation.replicas import PORT
-from harness.simulation.world import World
+from harness.simulation.workloads.operators import ask
 
 
 async def list_members(world: World, replica: str) -> list[str]:

@@ -8,7 +8,7 @@ from attrs import evolve
 from callboard.consensus.pysyncobj_engine.options import CoreSettings
 from harness.checkers.history import History, Note
 from harness.checkers.verdict import Verdict
-from harness.simulation.checkers import run_checkers
+from harness.simulation.checkers.history import run_checkers
 from harness.simulation.plan import Fault, Plan, draw
 from harness.simulation.run import run_plan
 from tests.support.plans import SMALL

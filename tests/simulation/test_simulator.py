@@ -14,9 +14,9 @@ from attrs import evolve
 from callboard.testing.shared_log import LogTimes
 from harness.seeded_bugs import BUGS, inject_bug
 from harness.simulation.campaign import run_seed
-from harness.simulation.perturbations import Perturbation
+from harness.simulation.environment.perturbations import Perturbation
+from harness.simulation.monitors.retries import Waste
 from harness.simulation.plan import KINDS, PLANNED, SIDECAR_KINDS, Fault, Plan, QuietKind, draw
-from harness.simulation.retry_checker import Waste
 from harness.simulation.run import run_plan
 from harness.simulation.shrink import shrink
 from tests.support.plans import SEEDS_MAX, SMALL

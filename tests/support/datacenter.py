@@ -20,7 +20,7 @@ from callboard.testing.network import Network
 from callboard.testing.shared_log import SharedLog
 from callboard.testing.virtual_time import Process, get_virtual_loop
 from callboard.transport import Channel
-from harness.simulation.replicas import PORT, make_replica
+from harness.simulation.environment.replicas import PORT, make_replica
 from tests.support.cart import Cart
 
 

@@ -52,7 +52,7 @@ class Cell:
     """One experiment.
 
     Attributes:
-        changes: Planned changes, as kinds of `harness.simulation.faults.Faults` with their variant (`other`).
+        changes: Planned changes, as kinds of `harness.simulation.faults.injector.Faults` with their variant (`other`).
         forbidden: Attributes of `Measurement` that must be zero, in addition to the targets of the group.
     """
 

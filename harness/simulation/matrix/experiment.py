@@ -12,8 +12,9 @@ from callboard.host import HostSettings
 from callboard.testing.virtual_time import advance
 from harness.seeded_bugs import BUGS, inject_bug
 from harness.simulation import plan
-from harness.simulation.actors import Ledger
-from harness.simulation.hosts import HostProcess
+from harness.simulation.environment.hosts import HostProcess
+from harness.simulation.environment.store import StoreFaults
+from harness.simulation.environment.world import World
 from harness.simulation.matrix.cells import Cell, Fault, Group
 from harness.simulation.matrix.nemesis import Nemesis, resolve_target
 from harness.simulation.matrix.network import PortNetwork
@@ -30,8 +31,7 @@ from harness.simulation.matrix.workload import (
     keep_busy,
 )
 from harness.simulation.run import Printer, Run
-from harness.simulation.store import StoreFaults
-from harness.simulation.world import World
+from harness.simulation.workloads.actors import Ledger
 
 WATCH_S = 25
 """How long a run continues after the time by which all actors must be served."""

@@ -6,12 +6,12 @@ import asyncio
 import errno
 from typing import cast
 
-from harness.simulation.disk import no_fault
-from harness.simulation.embedded import EmbeddedGroup
-from harness.simulation.faults import NORMAL_MS
+from harness.simulation.environment.disk import no_fault
+from harness.simulation.environment.embedded import EmbeddedGroup
+from harness.simulation.environment.world import World
+from harness.simulation.faults.injector import NORMAL_MS
 from harness.simulation.matrix.cells import Fault
 from harness.simulation.matrix.network import Link, PortNetwork, to_port
-from harness.simulation.world import World
 
 FLAP_DOWN_S, FLAP_UP_S = (3.0, 6.0), (2.0, 4.0)
 """A flapping resource is down for longer than the election timeout, but shorter than the failure timeout."""

@@ -10,9 +10,9 @@ from typing import Any
 
 from callboard.testing.network import ClientEnd
 from callboard.testing.virtual_time import current_process
-from harness.simulation.retry_checker import Waste
-from harness.simulation.tcp import Tcp
-from harness.simulation.transport import CountingNetwork
+from harness.simulation.environment.tcp import Tcp
+from harness.simulation.environment.transport import CountingNetwork
+from harness.simulation.monitors.retries import Waste
 
 Link = tuple[str, str]
 

@@ -22,10 +22,10 @@ from callboard.host import Actor, CallError, CallSettings, method, persistent
 from callboard.host.client.client import Client
 from callboard.testing.virtual_time import Process, Processor, compute, current_process
 from harness.checkers.history import Outcome
-from harness.simulation.actors import Ledger, RecordedTurn
-from harness.simulation.callers import Caller
-from harness.simulation.hosts import HostProcess
-from harness.simulation.world import World
+from harness.simulation.environment.hosts import HostProcess
+from harness.simulation.environment.world import World
+from harness.simulation.workloads.actors import Ledger, RecordedTurn
+from harness.simulation.workloads.callers import Caller
 
 PROMPT_S = 2.0
 """Service is normal if calls take at most this much longer than their own work. One blocking call takes a third."""

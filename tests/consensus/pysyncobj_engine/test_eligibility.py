@@ -12,7 +12,7 @@ from callboard.consensus.pysyncobj_engine import codec
 from callboard.consensus.pysyncobj_engine.core import Core
 from callboard.consensus.pysyncobj_engine.journal import Journal
 from callboard.consensus.pysyncobj_engine.options import CoreSettings
-from harness.simulation.disk import SimDisk
+from harness.simulation.environment.disk import SimDisk
 from tests.support.consensus.engine_cluster import EngineCluster
 from tests.support.consensus.state_machine import ListMachine
 

@@ -25,7 +25,7 @@ from callboard.consensus.pysyncobj_engine.guards import GuardedRaft
 from callboard.consensus.pysyncobj_engine.journal import JOURNAL_FILE
 from callboard.testing.virtual_time import compute, run
 from harness.seeded_bugs import BUGS, inject_bug
-from harness.simulation.disk import no_fault
+from harness.simulation.environment.disk import no_fault
 from tests.support.claims import catching
 from tests.support.consensus import conformance
 from tests.support.consensus.conformance import EngineConformance, assert_outcomes, eventually, wait_for_agreement

@@ -12,7 +12,7 @@ from callboard.consensus.interface import EngineStartError
 from callboard.consensus.pysyncobj_engine import identity
 from callboard.consensus.pysyncobj_engine.identity import IDENTITY_FILE, Directory, LinkHello, PeerRejected
 from callboard.consensus.pysyncobj_engine.journal import JOURNAL_FILE, Journal
-from harness.simulation.disk import SimDisk, SimulatedCrash
+from harness.simulation.environment.disk import SimDisk, SimulatedCrash
 
 IDS = ("a", "b", "c")
 

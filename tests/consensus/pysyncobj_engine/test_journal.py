@@ -8,7 +8,7 @@ import random
 import pytest
 
 from callboard.consensus.pysyncobj_engine.journal import JOURNAL_FILE, Base, Journal, JournalCorrupt, LogEntry
-from harness.simulation.disk import SimDisk
+from harness.simulation.environment.disk import SimDisk
 
 State = tuple[list[LogEntry], int, str | None]
 

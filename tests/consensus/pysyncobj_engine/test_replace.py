@@ -21,7 +21,7 @@ from callboard.consensus.pysyncobj_engine.identity import IDENTITY_FILE, Directo
 from callboard.consensus.pysyncobj_engine.journal import JOURNAL_FILE, Journal
 from harness.checkers.violation import PropertyViolation
 from harness.seeded_bugs import BUGS
-from harness.simulation.disk import SimDisk
+from harness.simulation.environment.disk import SimDisk
 from tests.support.consensus.conformance import eventually, wait_for_agreement
 from tests.support.consensus.engine_cluster import SETTINGS, EngineCluster
 from tests.support.consensus.state_machine import ListMachine

@@ -8,7 +8,7 @@ from callboard.consensus.interface import EngineStartError
 from callboard.consensus.pysyncobj_engine import snapshots
 from callboard.consensus.pysyncobj_engine.journal import Base
 from callboard.consensus.pysyncobj_engine.snapshots import Snapshot, SnapshotCorrupt, SnapshotReceiver, SnapshotStore
-from harness.simulation.disk import SimDisk
+from harness.simulation.environment.disk import SimDisk
 
 SNAPSHOT = Snapshot((b"\x01", 41, 3), (b"\x00last", 42, 4), b"the state" * 20)
 BASE = Base(42, 4)

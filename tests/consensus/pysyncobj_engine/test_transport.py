@@ -19,7 +19,7 @@ from callboard.consensus.pysyncobj_engine.identity import Directory
 from callboard.transport.identity import HostIdentity, OperatorIdentity, ReplicaIdentity
 from callboard.transport.tls import CertificateReloader
 from harness.cluster.certificates import Name, replica_identity
-from harness.simulation.disk import SimDisk
+from harness.simulation.environment.disk import SimDisk
 from tests.support.consensus.conformance import eventually
 from tests.support.consensus.peers import Group, RawConnection, Recorder, encode_frame
 

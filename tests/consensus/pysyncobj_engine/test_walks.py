@@ -8,7 +8,7 @@ from random import Random
 import pytest
 from attrs import evolve
 
-from harness.simulation.disk import no_fault
+from harness.simulation.environment.disk import no_fault
 from tests.support.consensus.conformance import Clients
 from tests.support.consensus.engine_cluster import SETTINGS, EngineCluster
 from tests.support.consensus.processes import Walk

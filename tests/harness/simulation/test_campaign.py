@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from harness.checkers import linearizability
-from harness.simulation import checkers
 from harness.simulation.campaign import Totals
+from harness.simulation.checkers import history
 from harness.simulation.goals import Goal
 from harness.simulation.plan import draw
 from harness.simulation.run import Result, run_plan
@@ -22,8 +22,8 @@ def test_coverage_goals_that_no_run_reached_are_reported() -> None:
 
 @pytest.mark.slow
 def test_undecided_linearizability_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(checkers, "SEARCH_S", float("inf"))
+    monkeypatch.setattr(history, "SEARCH_S", float("inf"))
     decided = run_plan(draw(1))
-    monkeypatch.setattr(checkers, "SEARCH_S", -1)
+    monkeypatch.setattr(history, "SEARCH_S", -1)
     monkeypatch.setattr(linearizability, "STEPS_PER_TURN", 1)
     assert Totals(embedded=False, results=[decided, run_plan(draw(1))]).summary()["undecided seeds"] == [1]

@@ -24,8 +24,8 @@ from callboard.core.state.records import ReplicatedState
 from callboard.core.state.slot_records import NOBODY
 from callboard.testing.virtual_time import current_process
 from harness.faults.samples import ACTOR_TYPE
-from harness.simulation.hosts import HostProcess
-from harness.simulation.world import CLOCK_STEP_S, World
+from harness.simulation.environment.hosts import HostProcess
+from harness.simulation.environment.world import CLOCK_STEP_S, World
 from tests.properties.cluster.proof_state import Host, Leader, ProofState, SentGrant
 
 NOT_CHECKED = {

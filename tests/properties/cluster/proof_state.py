@@ -20,8 +20,8 @@ from callboard.core.state.records import ReplicatedState
 from callboard.core.state.slot_records import HostNamespace, SlotGrants, SlotTable
 from callboard.testing.virtual_time import Process
 from harness.faults.samples import ACTOR_TYPE
-from harness.simulation.hosts import HostProcess
-from harness.simulation.world import World
+from harness.simulation.environment.hosts import HostProcess
+from harness.simulation.environment.world import World
 
 
 class SentGrant(NamedTuple):

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 
 from callboard.testing.virtual_time import Process
 from harness.faults.samples import ACTOR_TYPE
-from harness.simulation.hosts import HostProcess
-from harness.simulation.world import World
+from harness.simulation.environment.hosts import HostProcess
+from harness.simulation.environment.world import World
 
 
 def find_holders(world: World, role: str, victims: Sequence[str]) -> Sequence[Process]:

@@ -15,7 +15,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 from callboard.consensus.disk import NoDescriptorError
 from callboard.consensus.pysyncobj_engine.codec import KIND_NOTHING
 from callboard.consensus.pysyncobj_engine.journal import Base, Journal, LogEntry, read_log
-from harness.simulation.disk import SimDisk, SimulatedCrash, no_fault
+from harness.simulation.environment.disk import SimDisk, SimulatedCrash, no_fault
 from tests.support.models import agree, agree_on_fields
 
 CHANGES = st.lists(

@@ -16,9 +16,9 @@ from callboard.consensus.pysyncobj_engine.engine import PysyncobjEngine
 from callboard.consensus.pysyncobj_engine.options import CoreSettings
 from callboard.testing.links import Links
 from harness.checkers.violation import PropertyViolation
-from harness.simulation.embedded import EmbeddedGroup
+from harness.simulation.environment.embedded import EmbeddedGroup
+from harness.simulation.environment.tcp import Tcp
 from harness.simulation.goals import DiskGoal
-from harness.simulation.tcp import Tcp
 from tests.support.consensus.conformance import LIMITS, eventually
 from tests.support.consensus.processes import ProcessCluster
 from tests.support.consensus.state_machine import ListMachine

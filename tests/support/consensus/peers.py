@@ -21,7 +21,7 @@ from callboard.consensus.pysyncobj_engine.transport import RaftLinks
 from callboard.transport.tls import CertificateReloader, TlsFiles
 from harness.cluster.certificates import CertificateAuthority, Name, replica_identity
 from harness.cluster.processes import DEADLINE_S
-from harness.simulation.disk import SimDisk
+from harness.simulation.environment.disk import SimDisk
 
 IDS = ("a", "b", "c")
 

@@ -13,12 +13,12 @@ from callboard.core.state.slot_records import WEIGHT_DEFAULT, slot_of
 from callboard.protos.generated import admin_pb2
 from callboard.transport import StatusError
 from harness.checkers.history import Outcome
-from harness.simulation.actors import KINDS
+from harness.simulation.workloads.actors import KINDS
 
 if TYPE_CHECKING:
     from random import Random
 
-    from harness.simulation.world import World
+    from harness.simulation.environment.world import World
 
 OPERATOR = "operator"
 """The node of all operators. No fault cuts it off."""

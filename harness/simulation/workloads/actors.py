@@ -12,7 +12,7 @@ from typing import ClassVar, Self, cast
 from callboard.host import Actor, CallError, DeactivationReason, method, persistent
 from callboard.host.runtime.context.context import ActivationContext
 from callboard.testing.virtual_time import current_process
-from harness.simulation.hosts import HostProcess
+from harness.simulation.environment.hosts import HostProcess
 
 BEAT_MS = 300
 ROLLED_BACK = "rolled back"

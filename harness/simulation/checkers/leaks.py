@@ -25,11 +25,11 @@ from callboard.server.hosts.service import HostService
 from callboard.server.leader.proposer import Proposer
 from callboard.util.permits import Permits
 from harness.checkers.violation import PropertyViolation
-from harness.simulation.owned_keys import TYPE_NAME
+from harness.simulation.workloads.owned_keys import TYPE_NAME
 
 if TYPE_CHECKING:
     from callboard.testing.virtual_time import Process
-    from harness.simulation.world import World
+    from harness.simulation.environment.world import World
 
 SAMPLES, PAUSE_S = 100, 0.037
 """Timers, reminders and renewals hold resources briefly, so only what is held in every sample is a leak."""

@@ -16,12 +16,12 @@ from callboard.host import ActorKey, CallError
 from callboard.host.client.client import CLOSED, Client
 from callboard.host.common.results import AHEAD_MAX
 from harness.checkers.history import Outcome
-from harness.simulation.actors import RELAYS, Alarm, Ledger, Notebook, Tickets, Turnstile, ticket
-from harness.simulation.perturbations import Perturbation
-from harness.simulation.retry_checker import Waste
+from harness.simulation.environment.perturbations import Perturbation
+from harness.simulation.monitors.retries import Waste
+from harness.simulation.workloads.actors import RELAYS, Alarm, Ledger, Notebook, Tickets, Turnstile, ticket
 
 if TYPE_CHECKING:
-    from harness.simulation.world import World
+    from harness.simulation.environment.world import World
 
 CALL_TIMEOUTS_MS = (2, 5, 50, 500, 4000)
 """Timeouts for `Notebook` calls. The shortest ones race with the response."""

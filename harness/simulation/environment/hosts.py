@@ -19,7 +19,7 @@ from harness.checkers.history import Recorder
 from harness.simulation.goals import Goal
 
 if TYPE_CHECKING:
-    from harness.simulation.world import World
+    from harness.simulation.environment.world import World
 
 
 class SimulatedHost(Host):

@@ -6,7 +6,7 @@ import pytest
 
 from harness.checkers.history import Outcome, Phase, Recorder
 from harness.checkers.verdict import Verdict
-from harness.simulation.checkers import RECOVERY_NS, check_planned
+from harness.simulation.checkers.history import RECOVERY_NS, check_planned
 
 SECOND_NS = 1_000_000_000
 ENDS_NS = 10 * SECOND_NS

@@ -9,7 +9,7 @@ import pytest
 from callboard.consensus.pysyncobj_engine.core import CoreView
 from callboard.consensus.pysyncobj_engine.journal import LogEntry
 from harness.checkers.violation import PropertyViolation
-from harness.simulation.raft_checkers import Checkers
+from harness.simulation.monitors.raft import Checkers
 
 
 def _log(*terms: int) -> list[LogEntry]:

@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, cast
 from callboard.host import OwnedKey, owned
 from callboard.testing.virtual_time import current_process
 from harness.checkers.violation import PropertyViolation
-from harness.simulation.hosts import HostProcess
+from harness.simulation.environment.hosts import HostProcess
 from harness.simulation.plan import are_all_planned
 
 if TYPE_CHECKING:
-    from harness.simulation.world import World
+    from harness.simulation.environment.world import World
 
 TYPE_NAME = "Tenant"
 KEYS = ("a", "b", "c", "d")

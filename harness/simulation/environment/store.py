@@ -21,9 +21,9 @@ from callboard.host.stores.base import Reminder, ReminderQuery
 from callboard.host.stores.batching import Batcher, RolledBackError
 from callboard.testing.virtual_time import call_outside
 from harness.checkers.history import Recorder
+from harness.simulation.environment.hosts import HostProcess
+from harness.simulation.environment.perturbations import Perturbation
 from harness.simulation.goals import Goal
-from harness.simulation.hosts import HostProcess
-from harness.simulation.perturbations import Perturbation
 
 Result = TypeVar("Result")
 Work: TypeAlias = Callable[[], Coroutine[Any, Any, Result]]

@@ -31,22 +31,22 @@ from harness.checkers.history import Recorder
 from harness.checkers.violation import PropertyViolation
 from harness.dapr.heartbeat import HeartbeatSidecar
 from harness.dapr.modern import ModernSidecar
-from harness.simulation.actors import KINDS
-from harness.simulation.callers import Caller
-from harness.simulation.embedded import EmbeddedGroup
+from harness.simulation.checkers.leaks import IDLE_CHECK_MS
+from harness.simulation.environment.embedded import EmbeddedGroup
+from harness.simulation.environment.hosts import HostProcess, SimulatedHost
+from harness.simulation.environment.perturbations import Perturbation, Perturbations, PerturbedLoop
+from harness.simulation.environment.replicas import PORT, make_replica
+from harness.simulation.environment.sidecars import SERVICE, TYPE_SETS, SidecarProcess, Sidecars
+from harness.simulation.environment.store import SharedStore, StoreClient, StoreFaults
+from harness.simulation.environment.transport import CountingNetwork, PerturbedTransport
 from harness.simulation.goals import DiskGoal, Goal
-from harness.simulation.hosts import HostProcess, SimulatedHost
-from harness.simulation.leaks import IDLE_CHECK_MS
-from harness.simulation.log_checker import LogChecker
-from harness.simulation.operators import Operator
-from harness.simulation.owned_keys import serve_tenant
-from harness.simulation.perturbations import Perturbation, Perturbations, PerturbedLoop
+from harness.simulation.monitors.log import LogChecker
+from harness.simulation.monitors.retries import MOVE, START, TABLE_MS, RetryChecker, Waste
 from harness.simulation.plan import RESTART_MS, Plan
-from harness.simulation.replicas import PORT, make_replica
-from harness.simulation.retry_checker import MOVE, START, TABLE_MS, RetryChecker, Waste
-from harness.simulation.sidecars import SERVICE, TYPE_SETS, SidecarProcess, Sidecars
-from harness.simulation.store import SharedStore, StoreClient, StoreFaults
-from harness.simulation.transport import CountingNetwork, PerturbedTransport
+from harness.simulation.workloads.actors import KINDS
+from harness.simulation.workloads.callers import Caller
+from harness.simulation.workloads.operators import Operator
+from harness.simulation.workloads.owned_keys import serve_tenant
 
 Result = TypeVar("Result")
 NEW_REPLICAS = ("m1", "m2", "m3")

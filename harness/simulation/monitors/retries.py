@@ -18,7 +18,7 @@ from callboard.util.changes import ChangeNotifier
 from harness.checkers.violation import PropertyViolation
 
 if TYPE_CHECKING:
-    from harness.simulation.world import World
+    from harness.simulation.environment.world import World
 
 TABLE_MS = 20
 """Deadline for a committed table to reach every process."""

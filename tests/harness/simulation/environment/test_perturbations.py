@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from harness.simulation.perturbations import Perturbation, Perturbations, PerturbedLoop
+from harness.simulation.environment.perturbations import Perturbation, Perturbations, PerturbedLoop
 
 
 def test_callbacks_keep_order_and_timers_are_not_early() -> None:

@@ -21,20 +21,20 @@ from callboard.testing.shared_log import SharedLog
 from callboard.testing.virtual_time import Process
 from callboard.transport import StatusError
 from harness.checkers.history import Outcome
-from harness.simulation.actors import Ledger
-from harness.simulation.callers import Caller
+from harness.simulation.environment.sidecars import TYPE_SETS
+from harness.simulation.faults.impostor import Victim, impersonate
+from harness.simulation.faults.rival import take_address, take_store
 from harness.simulation.goals import Goal
-from harness.simulation.impostor import Victim, impersonate
-from harness.simulation.operators import Operator, back_up, change, move, restore
+from harness.simulation.monitors.retries import ELECTION
 from harness.simulation.plan import Fault
-from harness.simulation.retry_checker import ELECTION
-from harness.simulation.rival import take_address, take_store
-from harness.simulation.sidecars import TYPE_SETS
+from harness.simulation.workloads.actors import Ledger
+from harness.simulation.workloads.callers import Caller
+from harness.simulation.workloads.operators import Operator, back_up, change, move, restore
 
 if TYPE_CHECKING:
-    from harness.simulation.hosts import HostProcess
-    from harness.simulation.sidecars import SidecarProcess
-    from harness.simulation.world import ReplicaProcess, World
+    from harness.simulation.environment.hosts import HostProcess
+    from harness.simulation.environment.sidecars import SidecarProcess
+    from harness.simulation.environment.world import ReplicaProcess, World
 
 Pair = tuple[str, str]
 Undo = Callable[[], object]

@@ -15,13 +15,13 @@ from callboard.host.driver import HOST_STREAM
 from callboard.protos.generated.host_pb2 import HostMessage
 from callboard.testing.network import CONNECTION_RESET, ClientEnd, Network
 from callboard.transport import Channel, Code, ServerCall, Service, Status, StreamMethod, Transport
-from harness.simulation.operators import OPERATOR
-from harness.simulation.perturbations import Perturbation
-from harness.simulation.retry_checker import Waste
-from harness.simulation.tcp import Tcp
+from harness.simulation.environment.perturbations import Perturbation
+from harness.simulation.environment.tcp import Tcp
+from harness.simulation.monitors.retries import Waste
+from harness.simulation.workloads.operators import OPERATOR
 
 if TYPE_CHECKING:
-    from harness.simulation.world import World
+    from harness.simulation.environment.world import World
 
 BROKEN_SHARE = 0.02
 """Probability of a stream reset after a read, relative to `cancel_percent`. Low, since most reads are renewals."""

@@ -14,12 +14,12 @@ from callboard.system import System
 from callboard.testing.cluster import STEADY
 from callboard.testing.shared_log import SharedLog
 from callboard.testing.virtual_time import Process
-from harness.simulation.replicas import PORT, make_replica
-from harness.simulation.store import SharedStore
+from harness.simulation.environment.replicas import PORT, make_replica
+from harness.simulation.environment.store import SharedStore
 
 if TYPE_CHECKING:
-    from harness.simulation.hosts import HostProcess
-    from harness.simulation.world import World
+    from harness.simulation.environment.hosts import HostProcess
+    from harness.simulation.environment.world import World
 
 REPLICA, HOST = "x1", "x2"
 TOUCH_MS = 30_000

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from callboard.consensus.disk import RealDisk
-from harness.simulation.disk import SimDisk, SimulatedCrash
+from harness.simulation.environment.disk import SimDisk, SimulatedCrash
 
 
 def _cut_power(disk: SimDisk, seed: int) -> SimDisk:

@@ -13,9 +13,9 @@ from harness.checkers import activations, effects, linearizability
 from harness.checkers.calls import check_calls
 from harness.checkers.history import History, Outcome, Phase
 from harness.checkers.verdict import CheckResult, Verdict
-from harness.simulation.actors import BEAT_MS
-from harness.simulation.callers import PLANNED_ERRORS
 from harness.simulation.plan import Plan, are_all_planned
+from harness.simulation.workloads.actors import BEAT_MS
+from harness.simulation.workloads.callers import PLANNED_ERRORS
 
 SEARCH_S = 2.0
 """Time limit for a linearizability search, after which the run counts as undecided."""

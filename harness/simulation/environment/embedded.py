@@ -19,11 +19,11 @@ from callboard.consensus.pysyncobj_engine.options import PysyncobjOptions
 from callboard.consensus.pysyncobj_engine.tracing import TraceSink
 from callboard.testing.virtual_time import Process, VirtualLoop, call_outside
 from harness.checkers.violation import PropertyViolation
-from harness.simulation.disk import SimDisk, no_fault
+from harness.simulation.environment.disk import SimDisk, no_fault
+from harness.simulation.environment.tcp import Tcp, TcpListener
 from harness.simulation.goals import DiskGoal
+from harness.simulation.monitors.raft import Checkers
 from harness.simulation.plan import RESTART_MS
-from harness.simulation.raft_checkers import Checkers
-from harness.simulation.tcp import Tcp, TcpListener
 
 Result = TypeVar("Result")
 PORT = 8201

@@ -1,0 +1,1 @@
+"""The faults that a plan can inject into a simulated cluster."""

@@ -1,0 +1,1 @@
+"""What runs on a simulated cluster: actors, their callers, owned keys and operators."""
