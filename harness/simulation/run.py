@@ -22,6 +22,7 @@ from harness.checkers.violation import PropertyViolation
 from harness.simulation.checkers.convergence import settle
 from harness.simulation.checkers.history import run_checkers
 from harness.simulation.checkers.leaks import check_nothing_left
+from harness.simulation.checkers.quiet import check_nothing_twice
 from harness.simulation.environment.hosts import HostProcess
 from harness.simulation.environment.logs import capture_logs
 from harness.simulation.environment.perturbations import PerturbedLoop
@@ -35,6 +36,7 @@ from harness.simulation.plan import Plan
 from harness.simulation.workloads.callers import PLANNED_ERRORS, Caller
 from harness.simulation.workloads.operators import Operator
 from harness.simulation.workloads.owned_keys import check_keys_run
+from harness.simulation.workloads.standard import StandardWorld
 
 START_S = 2.0
 """Warm-up time before the fault phase."""
@@ -102,7 +104,7 @@ def disable_gc() -> Iterator[None]:
 class Run:
     """One run of a plan under all checkers. `say` receives every event as a line of text."""
 
-    world_type = World
+    world_type: type[World] = StandardWorld
 
     def __init__(self, plan: Plan, say: Printer | None) -> None:
         self.plan = plan
@@ -164,7 +166,7 @@ class Run:
         world.recorder.phase = Phase.DURING
         self.faults.schedule()
         if self.plan.quiet:
-            await world.quiet.watch(self.plan.duration_ms)
+            await check_nothing_twice(world, self.plan.duration_ms)
         else:
             await asyncio.sleep(self.plan.duration_ms / 1000)
         await self.faults.heal()

@@ -23,10 +23,11 @@ from harness.simulation.environment.hosts import HostProcess
 from harness.simulation.environment.logs import capture_logs
 from harness.simulation.environment.perturbations import PerturbedLoop
 from harness.simulation.environment.sidecars import SidecarProcess
-from harness.simulation.environment.world import ReplicaProcess, World
+from harness.simulation.environment.world import ReplicaProcess
 from harness.simulation.faults.disk import DiskFaults
 from harness.simulation.faults.injector import Faults
 from harness.simulation.plan import Plan
+from harness.simulation.workloads.standard import StandardWorld
 from harness.traces.model_sidecar import ModelSidecar
 from harness.traces.tracelines import Record, deduplicate_entries
 
@@ -69,7 +70,7 @@ class _StoreNotes(Recorder):
 
 
 @define(eq=False)
-class TracedWorld(World):
+class TracedWorld(StandardWorld):
     """A simulated cluster that records trace events. `at` counts milliseconds of true time since the start."""
 
     owned_functions = ()

@@ -1,4 +1,4 @@
-"""Live runs of stored scenarios, generated schedules and controls. Select them by marker; see harness/faults/README.md."""
+"""Live runs of stored scenarios, generated schedules and controls. See harness/faults/README.md."""
 
 from __future__ import annotations
 

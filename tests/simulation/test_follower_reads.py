@@ -13,6 +13,7 @@ from harness.simulation.environment.replicas import PORT
 from harness.simulation.environment.world import World
 from harness.simulation.plan import Plan
 from harness.simulation.workloads.operators import ask
+from harness.simulation.workloads.standard import StandardWorld
 
 
 async def list_members(world: World, replica: str) -> list[str]:
@@ -57,7 +58,7 @@ async def read_after_restart(world: World) -> list[str]:
 
 def test_restarted_follower_ignores_old_replies() -> None:
     async def run() -> list[str]:
-        world = World(Plan(1, embedded=CoreSettings()))
+        world = StandardWorld(Plan(1, embedded=CoreSettings()))
         try:
             return await read_after_restart(world)
         finally:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING
 
 from attrs import define, fields, frozen
 
@@ -16,11 +15,9 @@ from callboard.core.state.slot_records import PARTS_PER_MILLION, HostNamespace
 from callboard.core.state.versions import Policy
 from callboard.host.router import WATCH_SILENCE_S
 from harness.checkers.violation import PropertyViolation
+from harness.simulation.environment.hosts import HostProcess
 from harness.simulation.environment.sidecars import NAMESPACE, SERVICE, SETTINGS
-
-if TYPE_CHECKING:
-    from harness.simulation.environment.hosts import HostProcess
-    from harness.simulation.environment.world import World
+from harness.simulation.environment.world import World
 
 STEP_S = 0.05
 CALM_S = 0.5

@@ -11,7 +11,6 @@ import asyncio
 import gc
 from collections import deque
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
 
 from callboard.host.actor.definition import ActorType
 from callboard.host.actor.turn import Turn
@@ -23,18 +22,14 @@ from callboard.host.runtime.reminders.delivery import ReminderDelivery
 from callboard.server.hosts import relay
 from callboard.server.hosts.service import HostService
 from callboard.server.leader.proposer import Proposer
+from callboard.testing.virtual_time import Process
 from callboard.util.permits import Permits
 from harness.checkers.violation import PropertyViolation
+from harness.simulation.environment.world import IDLE_CHECK_MS, World
 from harness.simulation.workloads.owned_keys import TYPE_NAME
-
-if TYPE_CHECKING:
-    from callboard.testing.virtual_time import Process
-    from harness.simulation.environment.world import World
 
 SAMPLES, PAUSE_S = 100, 0.037
 """Timers, reminders and renewals hold resources briefly, so only what is held in every sample is a leak."""
-IDLE_CHECK_MS = 1000
-"""`RuntimeLimits.idle_check_ms` for simulated hosts."""
 FOLLOWED = ("callboard.host.", "callboard.server.")
 """Module prefixes that the object graph walk descends into."""
 HELD_WHILE_CONNECTED = ("watches", "unsent relay bytes")

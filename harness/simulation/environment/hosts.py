@@ -4,22 +4,46 @@ from __future__ import annotations
 
 import asyncio
 from random import Random
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, Protocol, cast
 
 from callboard.core.hosts.connection import ConnectionEffect
 from callboard.core.hosts.host import HostProtocol
 from callboard.core.hosts.host_events import Ended, EndReason, Granted, HeldGrant, NotAdmitted, TableInstalled
 from callboard.core.hosts.messages import HeldSpan, SlotRun
-from callboard.core.state.table_view import HostEntry
+from callboard.core.state.table_view import HostEntry, TableView
 from callboard.core.state.versions import Policy
 from callboard.host import Host
 from callboard.host.runtime.activations.grants import Placement
 from callboard.testing.virtual_time import Process, call_outside
 from harness.checkers.history import Recorder
+from harness.simulation.environment.perturbations import Perturbations
 from harness.simulation.goals import Goal
 
-if TYPE_CHECKING:
-    from harness.simulation.environment.world import World
+
+class Observer(Protocol):
+    """What a host and its store client need from the `World`, which sees all processes."""
+
+    recorder: Recorder
+    perturbations: Perturbations
+    store_lost: bool
+
+    def record_goal(self, situation: Goal) -> None:
+        """Count a coverage goal that the run has met."""
+
+    def report_violation(self, name: str, text: str) -> None:
+        """Report a property violation."""
+
+    def check_table(self, reader: str, before: int, view: TableView) -> None:
+        """Check a table that replaces version `before`."""
+
+    def check_grant(self, process: HostProcess, effect: Granted) -> None:
+        """Check a grant against those of the other hosts."""
+
+    def check_lease(self, process: HostProcess, base_ms: int) -> None:
+        """Check a lease that counts from `base_ms` on the host's clock."""
+
+    def check_not_retained(self, process: HostProcess, actor_type: str, slot: int, actor_id: str | None) -> None:
+        """Check that no other host retains an admitted actor."""
 
 
 class SimulatedHost(Host):
@@ -150,7 +174,7 @@ class HostProcess(Process):
     """Where the process runs."""
     host: SimulatedHost
     program: asyncio.Task[None]
-    world: World
+    world: Observer
     random: Random
     background: set[asyncio.Task[None]]
     """Tasks that actors left behind."""

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
 from random import Random
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from attrs import define, evolve, field
 
@@ -15,14 +15,12 @@ from callboard.host.driver import HOST_STREAM
 from callboard.protos.generated.host_pb2 import HostMessage
 from callboard.testing.network import CONNECTION_RESET, ClientEnd, Network
 from callboard.transport import Channel, Code, ServerCall, Service, Status, StreamMethod, Transport
-from harness.simulation.environment.perturbations import Perturbation
+from harness.simulation.environment.perturbations import Perturbation, Perturbations
 from harness.simulation.environment.tcp import Tcp
-from harness.simulation.monitors.retries import Waste
-from harness.simulation.workloads.operators import OPERATOR
+from harness.simulation.monitors.retries import RetryMonitor, Waste
 
-if TYPE_CHECKING:
-    from harness.simulation.environment.world import World
-
+OPERATOR = "operator"
+"""The node of all operators. No fault cuts it off."""
 BROKEN_SHARE = 0.02
 """Probability of a stream reset after a read, relative to `cancel_percent`. Low, since most reads are renewals."""
 
@@ -97,14 +95,16 @@ class CountingNetwork(Network):
 class PerturbedTransport:
     """The `Transport` of the process on `node`. Both ends of its streams are `_Stream`s."""
 
-    world: World
     node: str
+    network: Network
+    perturbations: Perturbations
+    retries: RetryMonitor
     streams: set[tuple[object, str]] = field(init=False, factory=set)
     """Server and method of each stream that the process has opened."""
     _transport: Transport = field(init=False)
 
     def __attrs_post_init__(self) -> None:
-        self._transport = self.world.network.transport(self.node)
+        self._transport = self.network.transport(self.node)
 
     def bind(self, host: str, port: int, services: Sequence[Service], *more: Any, **options: Any) -> Any:
         """See `Transport`."""
@@ -138,9 +138,9 @@ class _Channel:
         return getattr(self.channel, name)
 
     def stream(self, method: str) -> _Stream:
-        _, server = self.transport.world.network.find(self.address)
+        _, server = self.transport.network.find(self.address)
         if (server, method) in self.transport.streams:
-            self.transport.world.quiet.record_waste(Waste.REOPENED, f"{self.transport.node} to {self.address}{method}")
+            self.transport.retries.record_waste(Waste.REOPENED, f"{self.transport.node} to {self.address}{method}")
         self.transport.streams.add((server, method))
         return _Stream(self.transport, self.channel.stream(method), method)
 
@@ -159,7 +159,7 @@ class _Stream:
         return getattr(self.call, name)
 
     async def read(self) -> bytes | None:
-        perturbations = self.transport.world.perturbations
+        perturbations = self.transport.perturbations
         message: bytes | None = await perturbations.maybe_delay(Perturbation.TRANSPORT, self.call.read())
         if perturbations.roll(BROKEN_SHARE * perturbations.cancel_percent):
             perturbations.count(Perturbation.STREAM, had_effect=self.call.status is None)
@@ -167,9 +167,9 @@ class _Stream:
         return message
 
     async def write(self, message: bytes) -> None:
-        if self.method == HOST_STREAM and self.transport.world.plan.quiet:
+        if self.method == HOST_STREAM and self.transport.retries.is_quiet_run:
             self._note_repetition(HostMessage.FromString(message))
-        await self.transport.world.perturbations.maybe_delay(Perturbation.TRANSPORT, self.call.write(message))
+        await self.transport.perturbations.maybe_delay(Perturbation.TRANSPORT, self.call.write(message))
 
     def _note_repetition(self, message: HostMessage) -> None:
         kind: str = message.WhichOneof("message") or ""
@@ -178,5 +178,5 @@ class _Stream:
         if kind == "hello" and message.hello.host.leaving:  # a host announces by another hello that it leaves
             kind, self._said = "hello of a host that leaves", self._said - {"renewal"}
         if kind in self._said or kind == "table_request":
-            self.transport.world.quiet.record_waste(Waste.SAID_AGAIN, f"{self.transport.node}: {kind}")
+            self.transport.retries.record_waste(Waste.SAID_AGAIN, f"{self.transport.node}: {kind}")
         self._said.add(kind)

@@ -1,11 +1,12 @@
-"""One simulated cluster: replicas, hosts, routers and sidecars as processes of one event loop, and their callers."""
+"""One simulated cluster: replicas, hosts, routers and sidecars as processes of one event loop."""
 
 from __future__ import annotations
 
 import asyncio
 import signal
+from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import Awaitable, Coroutine, Iterable
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from random import Random
 from typing import Any, ClassVar, TypeVar, cast
 
@@ -18,7 +19,7 @@ from callboard.core.state.records import CommandResult, ReplicatedState
 from callboard.core.state.slot_records import HostMember, HostNamespace, Tombstone
 from callboard.core.state.table_view import TableView
 from callboard.core.state.versions import Policy
-from callboard.host import Actor, HostRefusedError, HostSettings, Router, StoreError
+from callboard.host import Actor, Client, HostRefusedError, HostSettings, Router, StoreError
 from callboard.host.client.settings import CallSettings
 from callboard.host.common.limits import ReminderSettings, RuntimeLimits
 from callboard.server.replica import Replica
@@ -26,12 +27,11 @@ from callboard.server.settings import HostServiceSettings
 from callboard.server.state_machine import ReplicatedStateMachine
 from callboard.system import System
 from callboard.testing.shared_log import SharedLog
-from callboard.testing.virtual_time import START_S, Process, call_outside
+from callboard.testing.virtual_time import START_S, Process, call_outside, current_process
 from harness.checkers.history import Recorder
 from harness.checkers.violation import PropertyViolation
 from harness.dapr.heartbeat import HeartbeatSidecar
 from harness.dapr.modern import ModernSidecar
-from harness.simulation.checkers.leaks import IDLE_CHECK_MS
 from harness.simulation.environment.embedded import EmbeddedGroup
 from harness.simulation.environment.hosts import HostProcess, SimulatedHost
 from harness.simulation.environment.perturbations import Perturbation, Perturbations, PerturbedLoop
@@ -41,12 +41,8 @@ from harness.simulation.environment.store import SharedStore, StoreClient, Store
 from harness.simulation.environment.transport import CountingNetwork, PerturbedTransport
 from harness.simulation.goals import DiskGoal, Goal
 from harness.simulation.monitors.log import LogChecker
-from harness.simulation.monitors.retries import MOVE, START, TABLE_MS, RetryChecker, Waste
+from harness.simulation.monitors.retries import MOVE, START, TABLE_MS, RetryMonitor, Waste
 from harness.simulation.plan import RESTART_MS, Plan
-from harness.simulation.workloads.actors import KINDS
-from harness.simulation.workloads.callers import Caller
-from harness.simulation.workloads.operators import Operator
-from harness.simulation.workloads.owned_keys import serve_tenant
 
 Result = TypeVar("Result")
 NEW_REPLICAS = ("m1", "m2", "m3")
@@ -54,6 +50,8 @@ NEW_REPLICAS = ("m1", "m2", "m3")
 STORE = "store"
 """The node of the state store."""
 CALLS = CallSettings(timeout_ms=4000)
+IDLE_CHECK_MS = 1000
+"""`RuntimeLimits.idle_check_ms` for simulated hosts."""
 CLOCK_STEP_S = 0.002
 """Rounding tolerance for a time computed from two millisecond clock readings."""
 REMINDERS = ReminderSettings(scan_ms=3000, retry_ms=200, retry_max_ms=2000)
@@ -159,12 +157,15 @@ class ObservedEngine:
 
 
 @define(eq=False)
-class World:
-    """Manages the processes of a run. Must be created in a running `PerturbedLoop`."""
+class World(ABC):
+    """Manages the processes of a run. Must be created in a running `PerturbedLoop`.
+
+    A subclass supplies the workload: `actor_types`, `owned_functions`, `call_actors` and `operate`.
+    """
 
     network_type: ClassVar[type[CountingNetwork]] = CountingNetwork
-    actor_types: ClassVar[tuple[type[Actor], ...]] = KINDS
-    owned_functions: ClassVar[tuple[type[Actor], ...]] = (serve_tenant,)
+    actor_types: ClassVar[tuple[type[Actor], ...]]
+    owned_functions: ClassVar[tuple[type[Actor], ...]]
     host_settings: ClassVar[HostSettings] = HostSettings(
         calls=CALLS, limits=RuntimeLimits(idle_check_ms=IDLE_CHECK_MS, reminders=REMINDERS)
     )
@@ -220,7 +221,7 @@ class World:
     """Cleared to pause the callers."""
     sidecars: Sidecars = field(init=False)
     rare: Counter[Goal | DiskGoal] = field(init=False, factory=Counter)
-    quiet: RetryChecker = field(init=False)
+    quiet: RetryMonitor = field(init=False)
     committed_s: dict[int, float] = field(init=False, factory=dict)
     """When each version of the hosts' table was committed."""
     key_fences: dict[str, int] = field(init=False, factory=dict)
@@ -243,7 +244,7 @@ class World:
         self.callers_continue.set()
         self.recorder = Recorder(self.now_ns)
         self.perturbations = loop.perturbations = Perturbations(self.random("perturbations"), self.plan.delay_ms)
-        self.quiet = RetryChecker(self)
+        self.quiet = RetryMonitor(self.now_s, is_quiet_run=self.plan.quiet is not None)
         self.network = self.network_type(self.random("network"), self.quiet.record_waste)
         self.network.replica_names = [*self._first_replicas, *NEW_REPLICAS]
         self.store = SharedStore(f"store-{self.plan.seed}")
@@ -253,6 +254,16 @@ class World:
             self.log = EmbeddedGroup(self, self.network.tcp, settings=self.plan.embedded)
         self.checker = LogChecker(self.record_goal)
         self.sidecars = Sidecars(tuple(self.cluster.split(",")))
+
+    # -- the workload --------------------------------------------------------------------------------------------------
+
+    @abstractmethod
+    def call_actors(self, client: Client, random: Random, wanted: Callable[[], bool]) -> Coroutine[Any, Any, None]:
+        """Return the work of one caller in a host or router. It ends when `wanted()` is false."""
+
+    @abstractmethod
+    def operate(self, random: Random) -> Coroutine[Any, Any, None]:
+        """Return the work of one operator. It ends when `calls_wanted` is false."""
 
     # -- for all parts of a run ----------------------------------------------------------------------------------------
 
@@ -286,7 +297,7 @@ class World:
 
     def _make_system(self, node: str, life: int) -> System:
         return System(
-            PerturbedTransport(self, node),
+            PerturbedTransport(node, self.network, self.perturbations, self.quiet),
             self.loop,
             self.random(f"{node} {life}"),
             process_id=int,
@@ -545,10 +556,9 @@ class World:
             process.note("refused", reason=str(error))
             return
         async with asyncio.TaskGroup() as callers:
-            caller = Caller(self, host.client, system.random)
             # A call that begins while its own process leaves may wait for the slots that this process gives away.
             wanted = lambda: self.calls_wanted and node not in self.lost and not process.leaving  # noqa: E731
-            calling = callers.create_task(caller.call_while(wanted))
+            calling = callers.create_task(self.call_actors(host.client, system.random, wanted))
             process.waits_for_signals = True
             await _wait_for_signal_or_stop(host)
             process.leaving = True
@@ -662,8 +672,7 @@ class World:
         async with process.router as router, asyncio.TaskGroup() as callers:
             for number in range(self.plan.callers):
                 random = self.random(f"{process.name} caller {number}")
-                caller = Caller(self, router.client, random)
-                callers.create_task(caller.call_while(lambda: self.calls_wanted))
+                callers.create_task(self.call_actors(router.client, random, lambda: self.calls_wanted))
             await self.loop.create_future()
 
     # -- sidecars ------------------------------------------------------------------------------------------------------
@@ -705,8 +714,15 @@ class World:
             self.start_sidecar(f"s{number}")
         for number in (1, 2):
             self.start_router(f"c{number}")
-            operator = Operator(self, self.random(f"operator {number}"))
-            self.operators.append(self.loop.create_task(operator.work()))
+            self.operators.append(self.loop.create_task(self.operate(self.random(f"operator {number}"))))
+
+
+def get_world() -> World:
+    """Return the world of the host process in which the caller runs."""
+    process = current_process()
+    assert isinstance(process, HostProcess)
+    assert isinstance(process.world, World)
+    return process.world
 
 
 async def _wait_for_signal_or_stop(host: SimulatedHost) -> None:

@@ -5,16 +5,13 @@ from __future__ import annotations
 import asyncio
 import errno
 from functools import partial
-from typing import TYPE_CHECKING
 
 from callboard.consensus.pysyncobj_engine import replace
 from harness.simulation.environment.disk import no_fault
 from harness.simulation.environment.embedded import EmbeddedGroup
+from harness.simulation.environment.world import ReplicaProcess
 from harness.simulation.faults.injector import ActiveFault, Faults, Undo
 from harness.simulation.goals import DiskGoal
-
-if TYPE_CHECKING:
-    from harness.simulation.environment.world import ReplicaProcess
 
 PAUSE_S = 0.1
 """Retry interval while another fault has killed or paused the replica."""

@@ -8,7 +8,6 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from random import Random
-from typing import TYPE_CHECKING
 
 from attrs import define, field
 
@@ -21,7 +20,9 @@ from callboard.testing.shared_log import SharedLog
 from callboard.testing.virtual_time import Process
 from callboard.transport import StatusError
 from harness.checkers.history import Outcome
-from harness.simulation.environment.sidecars import TYPE_SETS
+from harness.simulation.environment.hosts import HostProcess
+from harness.simulation.environment.sidecars import TYPE_SETS, SidecarProcess
+from harness.simulation.environment.world import ReplicaProcess, World
 from harness.simulation.faults.impostor import Victim, impersonate
 from harness.simulation.faults.rival import take_address, take_store
 from harness.simulation.goals import Goal
@@ -30,11 +31,6 @@ from harness.simulation.plan import Fault
 from harness.simulation.workloads.actors import Ledger
 from harness.simulation.workloads.callers import Caller
 from harness.simulation.workloads.operators import Operator, back_up, change, move, restore
-
-if TYPE_CHECKING:
-    from harness.simulation.environment.hosts import HostProcess
-    from harness.simulation.environment.sidecars import SidecarProcess
-    from harness.simulation.environment.world import ReplicaProcess, World
 
 Pair = tuple[str, str]
 Undo = Callable[[], object]

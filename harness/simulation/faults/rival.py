@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING
 
 from callboard.core.state.commands import TakeStore
 from callboard.host import Actor, Host, method
@@ -14,12 +13,10 @@ from callboard.system import System
 from callboard.testing.cluster import STEADY
 from callboard.testing.shared_log import SharedLog
 from callboard.testing.virtual_time import Process
+from harness.simulation.environment.hosts import HostProcess
 from harness.simulation.environment.replicas import PORT, make_replica
 from harness.simulation.environment.store import SharedStore
-
-if TYPE_CHECKING:
-    from harness.simulation.environment.hosts import HostProcess
-    from harness.simulation.environment.world import World
+from harness.simulation.environment.world import World
 
 REPLICA, HOST = "x1", "x2"
 TOUCH_MS = 30_000

@@ -14,7 +14,6 @@ from harness.seeded_bugs import BUGS, inject_bug
 from harness.simulation import plan
 from harness.simulation.environment.hosts import HostProcess
 from harness.simulation.environment.store import StoreFaults
-from harness.simulation.environment.world import World
 from harness.simulation.matrix.cells import Cell, Fault, Group
 from harness.simulation.matrix.nemesis import Nemesis, resolve_target
 from harness.simulation.matrix.network import PortNetwork
@@ -32,6 +31,7 @@ from harness.simulation.matrix.workload import (
 )
 from harness.simulation.run import Printer, Run
 from harness.simulation.workloads.actors import Ledger
+from harness.simulation.workloads.standard import StandardWorld
 
 WATCH_S = 25
 """How long a run continues after the time by which all actors must be served."""
@@ -65,7 +65,7 @@ def run_cell(
     return run.measurement
 
 
-class _DefaultWorld(World):
+class _DefaultWorld(StandardWorld):
     network_type = PortNetwork
     actor_types = (Application, Ledger, Worker)
     owned_functions = ()

@@ -1,4 +1,4 @@
-"""Checks `NothingTwice`: a fault-free cluster needs no retries.
+"""Collects the evidence for `NothingTwice`: a fault-free cluster needs no retries.
 
 A quiet run has no faults, at most elections or planned membership changes. An election, host start or slot move allows
 certain kinds of wasted work for a fixed time. Any other waste is a violation.
@@ -6,26 +6,14 @@ certain kinds of wasted work for a fixed time. Any other waste is a violation.
 
 from __future__ import annotations
 
-import asyncio
 from collections import defaultdict
+from collections.abc import Callable
 from enum import StrEnum
-from typing import TYPE_CHECKING
 
 from attrs import define, field, frozen
 
-from callboard.server.hosts.watches import Watch
-from callboard.util.changes import ChangeNotifier
-from harness.checkers.violation import PropertyViolation
-
-if TYPE_CHECKING:
-    from harness.simulation.environment.world import World
-
 TABLE_MS = 20
 """Deadline for a committed table to reach every process."""
-POLL_INTERVAL_S = 0.05
-"""Sampling interval for leases and client retry counts."""
-REGULAR_TIMEOUTS = frozenset({Watch.wait.__qualname__, ChangeNotifier.wait.__qualname__})
-"""Functions that time out by design: the watch heartbeat, and the retry backoff (counted as `Waste.RETRIED`)."""
 
 
 class Waste(StrEnum):
@@ -63,42 +51,28 @@ MOVE = Exemption(frozenset({Waste.MISDIRECTED, Waste.RETRIED, Waste.CUT_SHORT}),
 
 
 @define(eq=False)
-class RetryChecker:
-    """Records wasted work while `watch` runs."""
+class RetryMonitor:
+    """Records wasted work.
 
-    world: World
-    _watches: bool = field(init=False, default=False)
+    Attributes:
+        now_s: Returns the simulated time.
+        is_quiet_run: Whether `NothingTwice` applies to this run.
+        is_watching: Whether waste counts now.
+        found: Each occurrence, by kind.
+    """
+
+    now_s: Callable[[], float]
+    is_quiet_run: bool
+    is_watching: bool = field(init=False, default=False)
+    found: defaultdict[Waste, list[str]] = field(init=False, factory=lambda: defaultdict(list))
     _excused_until_s: defaultdict[Waste, float] = field(init=False, factory=lambda: defaultdict(float))
-    _found: defaultdict[Waste, list[str]] = field(init=False, factory=lambda: defaultdict(list))
 
     def exempt(self, excuse: Exemption) -> None:
         """Start an exemption period."""
         for waste in excuse.wastes:
-            self._excused_until_s[waste] = self.world.now_s() + excuse.for_ms / 1000
+            self._excused_until_s[waste] = self.now_s() + excuse.for_ms / 1000
 
     def record_waste(self, waste: Waste, what: str) -> None:
         """Record waste unless it is currently exempt."""
-        if self._watches and self.world.now_s() > self._excused_until_s[waste]:
-            self._found[waste].append(f"{what} after {self.world.now_s():.3f} s")
-
-    async def watch(self, for_ms: int) -> None:
-        """Watch the cluster for `for_ms`, then raise `PropertyViolation` if any work was wasted."""
-        world = self.world
-        self._watches, world.loop.timed_out = True, self._on_timeout
-        until_s, retried = world.now_s() + for_ms / 1000, world.count_retries()
-        while world.now_s() < until_s:
-            await asyncio.sleep(POLL_INTERVAL_S)
-            for host in world.living_hosts():
-                if host.may_serve() and 2 * (host.lease_remaining_ms() or 0) < world.plan.handoff.lease_ms:
-                    self.record_waste(Waste.OLD_LEASE, host.name)
-            before, retried = retried, world.count_retries()
-            if retried > before:
-                self.record_waste(Waste.RETRIED, f"{retried - before} calls")
-        self._watches, world.loop.timed_out = False, None
-        if self._found:
-            lines = (f"{waste}, {len(each)} times, first {each[0]}" for waste, each in self._found.items())
-            raise PropertyViolation("NothingTwice", "\n".join(lines))
-
-    def _on_timeout(self, function: str) -> None:
-        if function not in REGULAR_TIMEOUTS:
-            self.record_waste(Waste.TIMEOUT, function)
+        if self.is_watching and self.now_s() > self._excused_until_s[waste]:
+            self.found[waste].append(f"{what} after {self.now_s():.3f} s")

@@ -13,6 +13,7 @@ from callboard.host import Actor, CallError, DeactivationReason, method, persist
 from callboard.host.runtime.context.context import ActivationContext
 from callboard.testing.virtual_time import current_process
 from harness.simulation.environment.hosts import HostProcess
+from harness.simulation.environment.world import get_world
 
 BEAT_MS = 300
 ROLLED_BACK = "rolled back"
@@ -220,7 +221,7 @@ class Turnstile(Actor):
         """Issue a ticket unless `ending` is "reads", and return the newest. With "raises", it must be rolled back."""
         with RecordedTurn(self, "enter", token=token):
             if ROLLED_BACK in self.issued:
-                _get_process().world.store.not_rolled_back.append(f"Turnstile/{self.context.actor_id}")
+                get_world().store.not_rolled_back.append(f"Turnstile/{self.context.actor_id}")
             if ending == "raises":
                 self.issued.append(ROLLED_BACK)
                 raise PlannedError(token)

@@ -8,7 +8,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, 
 from contextlib import aclosing
 from functools import partial
 from random import Random
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 from attrs import define, field
 
@@ -17,11 +17,9 @@ from callboard.host.client.client import CLOSED, Client
 from callboard.host.common.results import AHEAD_MAX
 from harness.checkers.history import Outcome
 from harness.simulation.environment.perturbations import Perturbation
+from harness.simulation.environment.world import World
 from harness.simulation.monitors.retries import Waste
 from harness.simulation.workloads.actors import RELAYS, Alarm, Ledger, Notebook, Tickets, Turnstile, ticket
-
-if TYPE_CHECKING:
-    from harness.simulation.environment.world import World
 
 CALL_TIMEOUTS_MS = (2, 5, 50, 500, 4000)
 """Timeouts for `Notebook` calls. The shortest ones race with the response."""

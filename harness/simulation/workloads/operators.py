@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import itertools
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from random import Random
+from typing import Any
 
 from attrs import define, field
 
@@ -13,15 +14,10 @@ from callboard.core.state.slot_records import WEIGHT_DEFAULT, slot_of
 from callboard.protos.generated import admin_pb2
 from callboard.transport import StatusError
 from harness.checkers.history import Outcome
+from harness.simulation.environment.transport import OPERATOR
+from harness.simulation.environment.world import World
 from harness.simulation.workloads.actors import KINDS
 
-if TYPE_CHECKING:
-    from random import Random
-
-    from harness.simulation.environment.world import World
-
-OPERATOR = "operator"
-"""The node of all operators. No fault cuts it off."""
 ATTEMPTS = 40
 STREAM_S = 10.0
 """Timeout for a backup or restore."""

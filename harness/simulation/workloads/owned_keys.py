@@ -6,16 +6,14 @@ It checks `SingleActivation` and `FenceMonotonic` at each start, and `Eventually
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
 from callboard.host import OwnedKey, owned
 from callboard.testing.virtual_time import current_process
 from harness.checkers.violation import PropertyViolation
 from harness.simulation.environment.hosts import HostProcess
+from harness.simulation.environment.world import World, get_world
 from harness.simulation.plan import are_all_planned
-
-if TYPE_CHECKING:
-    from harness.simulation.environment.world import World
 
 TYPE_NAME = "Tenant"
 KEYS = ("a", "b", "c", "d")
@@ -29,12 +27,13 @@ RESTART_S = 5.0
 async def serve_tenant(key: OwnedKey) -> None:
     """Hold the key until it leaves. If the plan has long turns, sometimes outlast the drain or the grace period."""
     process = cast("HostProcess", current_process())
-    _check_start(process, key)
+    world = get_world()
+    _check_start(world, process, key)
     process.note("key_started", key=key.name, fence=key.fence)
     process.running_keys[key.name] = process.incarnation
     try:
         await key.wait_until_leaving()
-        is_slow = process.world.long_turns and process.world.plan.long_percent
+        is_slow = world.long_turns and world.plan.long_percent
         await asyncio.sleep(process.random.uniform(0, 1.5 * GRACE_MS if is_slow else CLEANUP_MS) / 1000)
     except asyncio.CancelledError:
         await asyncio.sleep(CLEANUP_MS / 1000)
@@ -49,8 +48,8 @@ def _list_holders(world: World, name: str) -> list[HostProcess]:
     return [each for each in running if each.lease_remaining_ms()]
 
 
-def _check_start(process: HostProcess, key: OwnedKey) -> None:
-    world, what = process.world, f"{process.name} starts key {key.name}"
+def _check_start(world: World, process: HostProcess, key: OwnedKey) -> None:
+    what = f"{process.name} starts key {key.name}"
     for other in _list_holders(world, key.name):
         world.report_violation("SingleActivation", f"{what}, which {other.name} still runs under a valid lease")
     if key.fence < (newest := world.key_fences.get(key.name, 0)):

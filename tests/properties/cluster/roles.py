@@ -48,6 +48,6 @@ def get_pending(world: World) -> dict[int, tuple[int, ...]]:
     return namespace.grants[ACTOR_TYPE].pending if namespace and ACTOR_TYPE in namespace.grants else {}
 
 
-def is_retaining(host: HostProcess) -> bool:
+def is_retaining(world: World, host: HostProcess) -> bool:
     """Return whether a host still runs an actor whose slot it has released."""
-    return any(host.retained(ACTOR_TYPE, slot) for slot in get_pending(host.world))
+    return any(host.retained(ACTOR_TYPE, slot) for slot in get_pending(world))
