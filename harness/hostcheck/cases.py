@@ -180,6 +180,16 @@ async def other_incarnation(trial: Trial, leader: Leader) -> None:
     await _send_misaddressed(trial, leader, incarnation=PEER.incarnation)
 
 
+async def _replace_cluster(trial: Trial, leader: Leader) -> None:
+    """Make every address name a second cluster, and wait until the host serves in it."""
+    old = leader.host
+    leader.disconnect()
+    leader.session, leader.foreign, leader.cluster_id = Session(), set(), "second"
+    leader.epoch, leader.fence, leader.view = 1, 0, empty_view(4)  # all lower than the first cluster's
+    await trial.until(lambda: leader.host is not old, "a new incarnation in the second cluster")
+    await trial.join()
+
+
 @case("ClusterIdentity.Adopt")
 async def other_cluster(trial: Trial, leader: Leader) -> None:
     """Adopt a cluster once a majority of the addresses name it. End all grants, and join without deregistering."""
@@ -192,14 +202,41 @@ async def other_cluster(trial: Trial, leader: Leader) -> None:
     await trial.install()
     await trial.serves(0)
     turn = await trial.begin(0, 5000, mode="shielded")
-    leader.disconnect()
-    leader.session, leader.foreign, leader.cluster_id = Session(), set(), "second"
-    leader.epoch, leader.fence, leader.view = 1, 0, empty_view(4)  # all lower than the first cluster's
-    await trial.until(lambda: leader.host is not old, "a new incarnation in the second cluster")
-    await trial.join()
+    await _replace_cluster(trial, leader)
     await trial.ends(turn)
     await trial.rejects(0)
     forbid(old.deregistrations, "the host sent its deregistration to another cluster (Adopt)")
+
+
+@case("ClusterIdentity.Adopt")
+async def lone_foreign_replica(trial: Trial, leader: Leader) -> None:
+    """Count each address once, however often it names another cluster."""
+    await trial.join()
+    foreign = next(each for each in trial.replicas if each != leader.session.address)
+    leader.foreign.add(foreign)
+    # The other replicas send nothing, because a reply from the host's own cluster would reset its count.
+    leader.ignores = lambda session: session.address != foreign
+    seen, visits = len(leader.dialed), 0
+    leader.disconnect()
+    while visits < len(trial.replicas):  # enough for a majority, and a hello after it
+        await trial.until(lambda: len(leader.dialed) > seen, "a hello at the next replica")  # noqa: B023
+        session = leader.dialed[seen]
+        seen += 1
+        if session.address == foreign:
+            visits += 1
+        else:
+            leader.disconnect(session)
+
+
+@case("ClusterIdentity.Adopt")
+async def retired_stream(trial: Trial, leader: Leader) -> None:
+    """Run no call above `last_call`, and none on a stream of the previous cluster."""
+    await trial.join()
+    stream = await trial.open()
+    await _replace_cluster(trial, leader)
+    late = await trial.call(OBSERVER, on=stream)
+    await trial.ends(late)
+    forbid(late.result, "a call on a stream of the first cluster ran in the second (Adopt)")
 
 
 # -- tables ----------------------------------------------------------------------------------------------
@@ -640,7 +677,7 @@ async def deregistration(trial: Trial, leader: Leader) -> None:
     await _leave(trial, leader)
     await trial.until(lambda: host.is_removed, "a deregistration")
     await trial.until(lambda: host.deregistrations, "a second deregistration")
-    await trial.until(lambda: any(each.last_call == 1 for each in call.stream.messages), "`last_call` 1")
+    await trial.until(lambda: call.stream.last_call == 1, "`last_call` 1")
 
 
 async def _remove(trial: Trial, leader: Leader, notify: Callable[[], None]) -> None:

@@ -30,7 +30,7 @@ from callboard.transport import Code, ConnectFailure, ServerLimits, StatusError,
 from callboard.transport.grpc_transport import GrpcTransport
 from harness.cluster.processes import HOST, PortLease
 from harness.hostcheck.leader import ACTOR_TYPE, NAMESPACE, Leader
-from harness.hostcheck.safety import DRIFT, ROUNDING_S, Result, Violation
+from harness.hostcheck.safety import DRIFT, ROUNDING_S, Result, Violation, forbid
 
 ACTORS = "/callboard.actors.v1.Actors/"
 OBSERVER = 15
@@ -94,6 +94,13 @@ class Stream:
     calls: dict[int, Call] = Factory(dict)
     messages: deque[pb.HostMessage] = Factory(lambda: deque(maxlen=100))
     status: Code | None = None
+    last_call: int | None = None
+
+    def check_last_call(self) -> None:
+        """Raise Violation if a call above `last_call` has run. Its caller would have retried it elsewhere."""
+        if self.last_call is not None:
+            ran = [number for number, call in self.calls.items() if number > self.last_call and call.result]
+            forbid(ran, f"a call ran although its number is above `last_call` {self.last_call}")
 
 
 @define
@@ -317,6 +324,10 @@ class Trial:
                 for reply in map(pb.InvokeReply.FromString, message.replies):
                     if call := stream.calls.get(reply.number):
                         self._on_reply(call, reply)
+                if message.HasField("last_call"):
+                    stream.last_call = message.last_call
+                    self._log("host", f"last_call: {message.last_call}")
+                stream.check_last_call()
             stream.status = Code.OK
         except StatusError as error:
             stream.status = error.code

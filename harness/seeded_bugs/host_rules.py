@@ -20,6 +20,8 @@ from callboard.host.client.stream import ServerCallStream
 from callboard.host.runtime.activations.activation import Activation
 from callboard.host.runtime.calls.dispatcher import Dispatcher
 from callboard.host.runtime.handoff import Handoff
+from callboard.host.service import ActorService
+from callboard.protos.generated.actors_pb2 import HostMessage
 from harness.seeded_bugs.registry import Bug, Registrar
 
 BUGS: list[Bug] = []
@@ -50,6 +52,35 @@ def redirects_are_ignored(patched: pytest.MonkeyPatch) -> None:
 def moved_status_is_ignored(patched: pytest.MonkeyPatch) -> None:
     """A host keeps dialing the replicas from which its cluster has moved."""
     patched.setattr(ReplicaAddresses, "follow", lambda self, moved: False)
+
+
+@bug("CallsStayInCluster")
+def foreign_replica_counts_twice(patched: pytest.MonkeyPatch) -> None:
+    """A host counts the replies that name another cluster, instead of their addresses."""
+    original = ReplicaAddresses.record_cluster
+
+    def record_cluster(self: ReplicaAddresses, address: str, cluster_id: str) -> bool:
+        if address in self._foreign:
+            self._foreign[f"{address} again"] = cluster_id
+        return original(self, address, cluster_id)
+
+    patched.setattr(ReplicaAddresses, "record_cluster", record_cluster)
+
+
+@bug("DefiniteOrUnknown")
+def calls_run_after_last_call(patched: pytest.MonkeyPatch) -> None:
+    """A host announces `last_call` on a stream of its previous cluster, but keeps serving it."""
+    check_stream = ActorService._check_stream
+
+    def ignore_mismatch(self: ActorService, cluster_id: str) -> None:
+        check_stream(self, cluster_id)
+
+    def retire(self: ServerCallStream) -> None:
+        stamp, last_call = self._stamp, self._newest
+        patched.setattr(self, "_stamp", lambda each: stamp(HostMessage(replies=each.replies, last_call=last_call)))
+
+    patched.setattr(ServerCallStream, "retire", retire)
+    patched.setattr(ActorService, "_check_stream", ignore_mismatch)
 
 
 @bug(SINGLE)

@@ -25,6 +25,8 @@ CAUGHT = {
     "stale_epoch": ("stale_epochs_are_accepted", "not a valid grant"),
     "other_incarnation": ("replies_to_others_count", "not a valid grant"),
     "other_cluster": ("any_replica_replaces_the_cluster", "cluster ID 'foreign'"),
+    "lone_foreign_replica": ("foreign_replica_counts_twice", "cluster ID 'foreign'"),
+    "retired_stream": ("calls_run_after_last_call", "above `last_call` 0"),
     "stale_table": ("snapshots_reset_the_view", "an old table"),
     "table_request": ("tables_are_not_requested", "a table request"),
     "large_numbers": ("tokens_are_floats", "not a valid grant"),
