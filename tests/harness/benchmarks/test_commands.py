@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from rich.progress import Progress
 
-from harness.benchmarks import calls, engines, hosts, large_host, slots
+from harness.benchmarks import calls, engines, hosts, slots
 from harness.benchmarks.overload import measure as overload
 from harness.cluster.postgres import find_postgres
 from harness.cluster.processes import Cluster
@@ -49,11 +49,6 @@ async def test_balancing_benchmark_runs(tmp_path: Path) -> None:
 
     calls = await balancing.measure(0.1, 1, print, tmp_path)
     assert balancing.summarize(calls, 0, 1)["host-1"] > 0
-
-
-@pytest.mark.slow
-async def test_large_host_benchmark_runs(tmp_path: Path) -> None:
-    assert "Lease kept" in str((await large_host.measure(tmp_path, 500, hook=True)).caption)
 
 
 @pytest.mark.slow
