@@ -47,6 +47,6 @@ jobs:
           include-hidden-files: true
           path: |
             .build/verify
-            .build/machines/*/*.log
+            .build/network/*/*.log
             .build/faults/**/*.html
             .build/faults/**/*.json

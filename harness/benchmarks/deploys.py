@@ -13,8 +13,9 @@ from attrs import define
 from rich.console import Console
 
 from harness.cluster.processes import run_benchmark
+from harness.demo.load import pauses_ms
 from harness.demo.tour import OLD as FIRST
-from harness.demo.tour import Tour, open_tour, pauses_ms
+from harness.demo.tour import Tour, open_tour
 from harness.tools.documents import make_terminal_table
 
 

@@ -131,7 +131,7 @@ def wait(condition: Callable[[], bool], what: str) -> None:
 
 
 def run_procedures(cluster: Installation, manifests: Path) -> None:
-    """Run the guide's procedures. Raises CheckError if one fails, loses a write or leaves an actor unserved."""
+    """Run the guide's procedures. Raises CheckError if one fails, or the calls show a problem."""
     click.echo("Installing")
     cluster.kubectl("apply", "--kustomize", str(manifests))
     cluster.wait_rollout(REPLICAS, HOSTS, OPERATOR)
@@ -178,7 +178,7 @@ def main(context: str | None, image: str) -> None:
         with suppress(CheckError):  # the cluster may be unreachable, and the first error explains more
             cluster.save_logs()
         cluster.kubectl("delete", "namespace", namespace, "--wait=false")
-    click.echo("No write was lost.")
+    click.echo("No write was lost or repeated.")
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
 """Run network scenarios on several machines, with TLS, name servers and packet drops.
 
 Each machine is a network namespace. A scenario runs in unprivileged namespaces that have no route out, and that end
-with it. NAMES selects scenarios; `list` prints them. Logs are kept in .build/machines.
+with it. NAMES selects scenarios; `list` prints them. Logs are kept in .build/network.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from harness.deployments.network.history import CheckError
 from harness.deployments.network.network import PACKAGES, Network, find_tool, run
 from harness.deployments.network.scenarios import SCENARIOS
 
-LOGS = REPOSITORY / ".build" / "machines"
+LOGS = REPOSITORY / ".build" / "network"
 SCENARIO_MAX_S = 900
 ISOLATE = ("--map-root-user", "--net", "--mount", "--pid", "--fork", "--mount-proc", "--kill-child")
 

@@ -14,6 +14,8 @@ ACTORS = 12
 INTERVAL_S = 0.5
 TIMEOUT_MS = 2000
 DURATION_MAX_S = 3600
+DEFINITE = "definite "
+"""Begins the error of a call that did not run."""
 
 
 class Counter(Actor):
@@ -40,7 +42,7 @@ async def main() -> None:
             try:
                 outcome = await router.client.actor(Counter, str(actor), timeout_ms=TIMEOUT_MS).add()
             except CallError as error:
-                outcome = f"{type(error).__name__}: {error}"
+                outcome = f"{DEFINITE if error.definite else ''}{type(error).__name__}: {error}"
             print(json.dumps([time.time(), actor, outcome]), flush=True)
             await asyncio.sleep(INTERVAL_S)
 

@@ -205,7 +205,7 @@ class Cluster:
         """Check the calls during a block and for `then_s` after it.
 
         Raises:
-            CheckError: A write was lost, an actor went unserved for too long, or a host lost its lease.
+            CheckError: A write was lost or repeated, an actor went unserved too long, or a host lost its lease.
         """
         await self._wait_for_leases()
         leases, since_s = self._read_leases(), time.time()

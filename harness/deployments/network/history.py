@@ -8,7 +8,9 @@ from itertools import pairwise
 import click
 from attrs import frozen
 
-from harness.deployments.network.caller import ACTORS
+from harness.checkers.history import Outcome
+from harness.checkers.writes import Write, check_writes
+from harness.deployments.network.caller import ACTORS, DEFINITE
 
 GAP_MAX_S = 15
 """How long one fault may leave an actor unserved, according to the guide's guarantees."""
@@ -36,7 +38,7 @@ class History:
 
     def serves_all(self, since_s: float) -> bool:
         """Return whether every actor has answered since the given time."""
-        return all(any(at > since_s for at, _ in self._list_answers(actor)) for actor in range(ACTORS))
+        return all(any(at > since_s for at in self._list_answers(actor)) for actor in range(ACTORS))
 
     def list_errors(self, since_s: float) -> list[str]:
         """Return the errors since the given time."""
@@ -49,15 +51,13 @@ class History:
             A summary.
 
         Raises:
-            CheckError: An acknowledged write was lost at any time, or an actor went unserved for too long.
+            CheckError: A write was lost or repeated at any time, or an actor went unserved for too long.
         """
+        if findings := check_writes(_read_write(actor, outcome) for _, actor, outcome in self.calls):
+            raise CheckError(str(findings[0]))
         gap_s, writes = 0.0, 0
         for actor in range(ACTORS):
-            answers = self._list_answers(actor)
-            for (_, before), (_, after) in pairwise(answers):
-                if after <= before:
-                    raise CheckError(f"a write was lost: actor {actor} counted {after} after {before}")
-            times = [at for at, _ in answers if at > since_s]
+            times = [at for at in self._list_answers(actor) if at > since_s]
             writes += len(times)
             gap_s = max(gap_s, *(later - earlier for earlier, later in pairwise([since_s, *times, until_s])))
         errors = self.list_errors(since_s)
@@ -65,5 +65,12 @@ class History:
             raise CheckError(f"an actor went unserved for {gap_s:.1f} s; last error: {errors[-1] if errors else None}")
         return f"{writes} writes, {len(errors)} errors, gap {gap_s:.1f} s"
 
-    def _list_answers(self, actor: int) -> list[tuple[float, int]]:
-        return [(at, outcome) for at, each, outcome in self.calls if each == actor and isinstance(outcome, int)]
+    def _list_answers(self, actor: int) -> list[float]:
+        """Return the times at which an actor answered."""
+        return [at for at, each, outcome in self.calls if each == actor and isinstance(outcome, int)]
+
+
+def _read_write(actor: int, outcome: int | str) -> Write:
+    if isinstance(outcome, int):
+        return Write(str(actor), Outcome.OK, outcome)
+    return Write(str(actor), Outcome.FAIL if outcome.startswith(DEFINITE) else Outcome.INFO)

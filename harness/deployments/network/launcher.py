@@ -62,9 +62,20 @@ def send_no_keepalives() -> None:
     dialer.KEEPALIVE_S = 3600
 
 
+def send_calls_twice() -> None:
+    """A seeded bug: a client sends a call again although it has succeeded."""
+    call = host.Client._call  # noqa: SLF001
+
+    async def call_twice(self: host.Client, *arguments: Any) -> bytes:
+        await call(self, *arguments)
+        return await call(self, *arguments)
+
+    host.Client._call = call_twice  # type: ignore[method-assign,assignment]  # noqa: SLF001
+
+
 if __name__ == "__main__":
     _, patches, *sys.argv = sys.argv
-    for patch in (watch_lease, occupy_threads, ignore_peers, send_no_keepalives):
+    for patch in (watch_lease, occupy_threads, ignore_peers, send_no_keepalives, send_calls_twice):
         if patch.__name__ in patches.split(","):
             patch()
     runpy.run_module(sys.argv[0], run_name="__main__")

@@ -1,4 +1,4 @@
-"""The scenarios. A step fails if a write is lost or an actor goes unserved and, by default, if a lease lapses."""
+"""The scenarios. A step fails on a lost or repeated write, an unserved actor and, by default, a lapsed lease."""
 
 from __future__ import annotations
 
@@ -234,4 +234,5 @@ SCENARIOS = {
     "one-replica": Scenario(partial(use_one_address, kind="replica")),
     "rolling-bug": Scenario(roll_replicas, cache_s=30, bug="ignore_peers", failure="lease|unserved"),
     "idle-nat-bug": Scenario(idle_behind_nat, bug="send_no_keepalives", failure="failed after the pause"),
+    "repeat-bug": Scenario(start_without_names, bug="send_calls_twice", failure="ran twice"),
 }

@@ -30,9 +30,9 @@ from rich.table import Table
 from callboard.core.state.feature_levels import KNOWN_FEATURE_LEVEL
 from callboard.host import CallSettings, Router
 from callboard.protos.generated import admin_pb2
-from callboard.trace_file import TraceFile
 from callboard.transport.tls import POLL_INTERVAL_S
 from callboard.version import VERSION
+from harness.checkers.writes import Anomaly, check_writes
 from harness.cluster.alerts import HOSTS as HOSTS_JOB
 from harness.cluster.alerts import Scraper, Target
 from harness.cluster.certificates import CertificateAuthority, replica_identity
@@ -50,12 +50,11 @@ from harness.cluster.processes import (
     run_command,
     wait_until,
 )
-from harness.demo.host import NAMESPACE, Counter
-from harness.demo.tour import ACTORS, CALL_TIMEOUT_MS, FLAGS, SLOT_BITS, Outcome, Tour, main, pauses_ms, verify
+from harness.demo.host import NAMESPACE
+from harness.demo.load import CALL_TIMEOUT_MS, FLAGS, HOSTS, SLOT_BITS, Finished, LoadTest, main, pauses_ms, verify
 from harness.deployments.runbooks.earlier_wheel import find_oldest_compatible_commit, unpack_wheel
 from harness.tools.documents import make_terminal_table
 
-HOSTS = ("h1", "h2", "h3")
 REPLICAS_MAX = 3
 """The largest group size."""
 ROOM_BYTES = 4096
@@ -89,8 +88,8 @@ class Cost:
 
 
 @define(eq=False, kw_only=True)
-class Rehearsal(Tour):
-    """A tour of operational procedures. `cluster` reserves ports for two groups, and holds the current one."""
+class Rehearsal(LoadTest):
+    """Operational procedures under load. `cluster` reserves ports for two groups, and holds the current one."""
 
     host_ports: Mapping[str, Sequence[int]]
     """Each host's call port and metrics port."""
@@ -406,9 +405,10 @@ class Rehearsal(Tour):
 
     async def check(self) -> None:
         """Count lost calls, and record silent data loss and false alerts as failures."""
-        tokens = {actor: set(await self.router.client.actor(Counter, actor).read()) for actor in ACTORS}
+        findings = check_writes(self.calls, await self.read_tokens())
+        lost = {each.write.token for each in findings if each.anomaly is Anomaly.LOST}
         for call in self.calls:
-            if not call.failure and call.token not in tokens[call.actor]:
+            if call.token in lost:
                 self.costs[self.event_at(call.ended_ns)].lost += 1
         for event, cost in zip(self.events, self.costs, strict=True):
             if cost.lost and not cost.warned:
@@ -456,13 +456,12 @@ def _make_router(addresses: Sequence[str]) -> Router:
     return Router(cluster=",".join(addresses), namespace=NAMESPACE, calls=CallSettings(timeout_ms=CALL_TIMEOUT_MS))
 
 
-async def rehearse(directory: Path, console: Console, *, earlier: str | None) -> Outcome:
+async def rehearse(directory: Path, console: Console, *, earlier: str | None) -> Finished:
     """Run and verify the rehearsal. Raises TimeoutError or ProcessError if it does not finish."""
     lease, cluster = PortLease(2 * len(HOSTS)), Cluster(2 * REPLICAS_MAX, directory=directory / "replicas")
     ports = {name: lease.ports[2 * number : 2 * number + 2] for number, name in enumerate(HOSTS)}
-    environment = TraceFile(directory / "trace-environment.jsonl", "environment")
     router = _make_router(cluster.addresses[:1])
-    rehearsal = Rehearsal(cluster, router, {}, directory, environment, console, host_ports=ports, earlier=earlier)
+    rehearsal = Rehearsal(cluster, router, {}, directory, console, host_ports=ports, earlier=earlier)
     try:
         cluster.servers = rehearsal.make_group(1, beside=False)
         cluster.start()

@@ -7,14 +7,15 @@ from typing import Any
 
 import pytest
 
-from harness.demo.tour import Call, Event, check_tour, pauses_ms
+from harness.checkers.history import Outcome
+from harness.demo.load import Call, Event, check_results, pauses_ms
 from tests.support import histories
 
 CALLS = (
-    Call("a", "t1", 0, 10),
-    Call("a", "t2", 20, 30, "NotServedError: nobody", definite=True),
-    Call("a", "t3", 40, 50, "OutcomeUnknownError: reset", definite=False),
-    Call("b", "t4", 60, 70),
+    Call("a", Outcome.OK, 1, "t1", begun_ns=0, ended_ns=10),
+    Call("a", Outcome.FAIL, 0, "t2", "NotServedError: nobody", begun_ns=20, ended_ns=30),
+    Call("a", Outcome.INFO, 0, "t3", "OutcomeUnknownError: reset", begun_ns=40, ended_ns=50),
+    Call("b", Outcome.OK, 1, "t4", begun_ns=60, ended_ns=70),
 )
 TOKENS = {"a": ["t1", "t3"], "b": ["t4"]}
 
@@ -29,7 +30,7 @@ TRACES = (turn("h1", 1, 0, 9), turn("h2", 2, 40, 49), REJECTED)
 
 
 def test_correct_demo_run_passes_its_checks() -> None:
-    stats, failures = check_tour(CALLS, TOKENS, TRACES)
+    stats, failures = check_results(CALLS, TOKENS, TRACES)
     assert failures == []
     assert stats == {
         "calls made": 4,
@@ -46,9 +47,9 @@ def test_correct_demo_run_passes_its_checks() -> None:
 @pytest.mark.parametrize(
     ("tokens", "traces", "words"),
     [
-        ({**TOKENS, "b": []}, TRACES, "acknowledged calls were lost"),
-        ({**TOKENS, "a": ["t1", "t2", "t3"]}, TRACES, "rejected calls were executed"),
-        ({**TOKENS, "a": ["t1", "t1", "t3"]}, TRACES, "executed twice"),
+        ({**TOKENS, "b": []}, TRACES, "lacks the acknowledged call t4"),
+        ({**TOKENS, "a": ["t1", "t2", "t3"]}, TRACES, "holds the rejected call t2"),
+        ({**TOKENS, "a": ["t1", "t1", "t3"]}, TRACES, "holds call t1 2 times"),
         (TOKENS, (turn("h1", 1, 0, 41), turn("h2", 2, 40, 49), REJECTED), "run one actor concurrently"),
         (TOKENS, (turn("h1", 3, 0, 9), turn("h2", 2, 40, 49), REJECTED), "fence"),
         (TOKENS, TRACES[:2], "rejected no write"),
@@ -57,12 +58,12 @@ def test_correct_demo_run_passes_its_checks() -> None:
 def test_demo_checks_detect_each_kind_of_violation(
     tokens: Mapping[str, Sequence[str]], traces: Sequence[Mapping[str, Any]], words: str
 ) -> None:
-    _, failures = check_tour(CALLS, tokens, traces)
+    _, failures = check_results(CALLS, tokens, traces)
     assert any(words in failure for failure in failures)
 
 
 def test_a_pause_is_attributed_to_the_event_it_overlaps_most() -> None:
     spans = (("h2 leaves", 0, 100), ("h3 is killed", 200, 900))
     leaves, killed = events = [Event(what, a * 10**6, b * 10**6, 0, 0, frozenset()) for what, a, b in spans]
-    calls = [Call("a", "", 0, at * 10**6) for at in (870, 60, 90, 10)]
+    calls = [Call("a", Outcome.OK, begun_ns=0, ended_ns=at * 10**6) for at in (870, 60, 90, 10)]
     assert [pauses_ms(calls, event, events, moved=False) for event in (leaves, killed)] == [50, 780]

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
-from harness.demo import tour as tour_module
-from harness.demo.tour import Tour, run_tour, show
+from harness.demo import load
+from harness.demo.tour import Tour, run_tour
 from harness.modelcheck.traces import Trace, diagnose, validate_traces
 from harness.traces import runs
 from harness.traces.gather import SUBJECTS, TraceSet, count_actions
@@ -108,9 +108,9 @@ def test_a_trace_with_a_number_below_zero_is_rejected() -> None:
 @pytest.mark.process
 @pytest.mark.slow
 def test_demo_passes_and_its_traces_are_accepted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tour_module, "PACE_S", 0.25)  # fewer calls than in the real demo
+    monkeypatch.setattr(load, "PACE_S", 0.25)  # fewer calls than in the real demo
     tour, stats = asyncio.run(run_tour(tmp_path, Console(), Tour))
-    show(tour, stats)
+    load.show(tour, stats)
     assert tour.failures == []
     assert len(tour.events) == 7
     assert all(event.moved == event.minimum for event in tour.events)

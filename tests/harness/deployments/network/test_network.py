@@ -1,16 +1,12 @@
-"""Tests the checks of the multi-machine suite and the Kubernetes test, which `make verify` runs."""
+"""Tests the checks of the network suite, which `make verify` runs."""
 
 from __future__ import annotations
 
 import json
-from pathlib import Path
 
 import pytest
-import yaml
-from click.testing import CliRunner
 
-from harness.deployments.kubernetes import __main__ as kubernetes
-from harness.deployments.network.caller import ACTORS
+from harness.deployments.network.caller import ACTORS, DEFINITE
 from harness.deployments.network.history import CheckError, History
 
 
@@ -28,7 +24,9 @@ def test_short_outage_passes() -> None:
 @pytest.mark.parametrize(
     ("outcomes", "problem"),
     [
-        ([(10, 2), (20, 2)], "a write was lost"),
+        ([(10, 1), (20, 1)], "a write was lost"),
+        ([(10, 1), (20, 3)], "a call ran twice"),
+        ([(10, 1), (12, f"{DEFINITE}BusyError"), (20, 3)], "although it was rejected"),
         ([(5, 1), (25, 2)], "unserved for 20.0 s"),
         ([(10, 1), (20, "failed")], "unserved for 20.0 s; last error: failed"),
         ([], "unserved for 30.0 s"),
@@ -37,17 +35,3 @@ def test_short_outage_passes() -> None:
 def test_lost_write_or_long_outage_is_detected(outcomes: list[tuple[float, int | str]], problem: str) -> None:
     with pytest.raises(CheckError, match=problem):
         parse(*outcomes).check(0, 30)
-
-
-def test_kubernetes_context_must_be_explicit() -> None:
-    result = CliRunner().invoke(kubernetes.main, env={kubernetes.CONTEXT_VARIABLE: None})
-    assert (result.exit_code, "name a context" in result.output) == (2, True)
-
-
-def test_overlay_names_existing_files(tmp_path: Path) -> None:
-    kubernetes.write_manifests(directory := tmp_path / "manifests", "registry.test:5000/callboard:new")
-    overlay = yaml.safe_load((directory / "kustomization.yaml").read_text())
-    assert all((directory / name).exists() for name in overlay["resources"] + overlay["configMapGenerator"][1]["files"])
-    assert {(each["newName"], each["newTag"]) for each in overlay["images"]} == {
-        ("registry.test:5000/callboard", "new")
-    }
