@@ -77,6 +77,12 @@ def test_developer_documents_have_no_dangling_references() -> None:
     assert {path: names for path, names in found.items() if names} == {}
 
 
+def test_the_map_names_every_package_of_the_harness() -> None:
+    harness = REPOSITORY / "harness"
+    named = set(re.findall(r"^\| \[(\w+)", (harness / "README.md").read_text(encoding="utf-8"), re.MULTILINE))
+    assert named == {path.parent.name for path in harness.glob("*/__init__.py")}
+
+
 def test_mentioned_make_targets_exist() -> None:
     """Every `make` target that a document, CI workflow, comment or message mentions must exist."""
     command = re.compile(r"(?:`|\$ |run: |^#? {3,}|^(?=make \S+(?:$|  | [A-Z]+=)))(make [a-z-]+)", re.MULTILINE)
