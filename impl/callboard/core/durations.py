@@ -25,7 +25,8 @@ def parse_duration_ms(text: str) -> int:
     """
     if text == "0":
         return 0
-    total, position = Fraction(0), 0
+    total = Fraction(0)
+    position = 0
     for part in _PART.finditer(text):
         if part.start() != position:
             break

@@ -44,7 +44,8 @@ def parse_cluster(cluster: str | None) -> tuple[str, ...]:
     """Parse comma-separated replica addresses, defaulting to the environment. Raises SettingError."""
     name = "cluster"
     if cluster is None:
-        name, cluster = REPLICAS_VARIABLE, os.environ.get(REPLICAS_VARIABLE, REPLICA_DEFAULT)
+        name = REPLICAS_VARIABLE
+        cluster = os.environ.get(REPLICAS_VARIABLE, REPLICA_DEFAULT)
     try:
         return parse_host_ports(cluster)
     except ValueError as error:
@@ -146,7 +147,8 @@ async def find_route(cluster: Sequence[str]) -> str:
 
     The result is a loopback address only if no replica is reached through another.
     """
-    replicas, throttle = [parse_host_port(each) for each in cluster], LogThrottle(after_s=0)
+    replicas = [parse_host_port(each) for each in cluster]
+    throttle = LogThrottle(after_s=0)
     while True:
         for host, _ in replicas:
             prefetch(host)

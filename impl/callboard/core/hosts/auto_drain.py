@@ -45,7 +45,8 @@ def select_peers(hosts: Mapping[int, HostEntry], incarnation: int) -> list[HostE
 
     Workers of one machine join together, and still reach each other when the machine is cut off.
     """
-    counts, ranks = Counter[str](), dict[int, int]()
+    counts = Counter[str]()
+    ranks = dict[int, int]()
     for each in hosts.values():
         machine = _parse_machine(each.address)
         ranks[each.incarnation] = counts[machine]
@@ -186,7 +187,8 @@ class DrainPolicy:
 
     def _list_accusers(self, name: str) -> list[str]:
         """Return the independent witnesses that cannot reach a member. Hosts on one remote machine count as one."""
-        members, accusers = self.namespace.members, dict[str, str]()
+        members = self.namespace.members
+        accusers = dict[str, str]()
         for witness, is_reached in self._probes.get(name, {}).items():
             if not is_reached:
                 address = LEADER if witness == LEADER else members[witness].host.address

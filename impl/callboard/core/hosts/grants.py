@@ -134,7 +134,8 @@ class HeldGrants:
 
     def extend_coverage(self, kind: str, slot: int, since: int, fence: int, without: Mapping[str, int]) -> bool:
         """Apply a repeated grant, and return whether it now covers more actors."""
-        key, grant = (kind, slot), self.admitting.get(kind, {}).get(slot)
+        key = (kind, slot)
+        grant = self.admitting.get(kind, {}).get(slot)
         before = self.without.get(key, {})
         after = {actor_id: without[actor_id] for actor_id in before if actor_id in without}
         covers_more = grant is not None and (grant.since, grant.fence) == (since, fence) and len(after) < len(before)

@@ -112,7 +112,8 @@ def patch(view: TableView, delta: TableDelta) -> TableView:
         raise TableError(f"delta leads to version {delta.to_version}, but {view.version} is installed")
     if origin.slot_bits != delta.slot_bits:
         raise TableError(f"delta has 2^{delta.slot_bits} slots, but 2^{origin.slot_bits} are installed")
-    hosts, tables = dict(origin.hosts), dict(origin.tables)
+    hosts = dict(origin.hosts)
+    tables = dict(origin.tables)
     for incarnation in delta.hosts_gone:
         hosts.pop(incarnation, None)
     for kind in delta.types_gone:
@@ -162,7 +163,8 @@ def _make_blank_table(slot_bits: int) -> SlotTable:
 
 
 def _patch_table(before: SlotTable, ranges: tuple[SlotRange, ...]) -> SlotTable:
-    owners, since = list(before.owners), list(before.since)
+    owners = list(before.owners)
+    since = list(before.since)
     for each in ranges:
         end = each.first + each.length
         if each.first < 0 or each.length < 1 or end > len(owners):

@@ -117,7 +117,8 @@ def from_stored(content: StoredNamespace) -> HostNamespace:
 
 
 def _to_stored_table(table: SlotTable, grants: SlotGrants | None) -> StoredTable:
-    owners, since = _encode_runs(table.owners), _encode_runs(table.since)
+    owners = _encode_runs(table.owners)
+    since = _encode_runs(table.since)
     if grants is None:
         return StoredTable(owners, since)
     return StoredTable(owners, since, _encode_runs(grants.fences), dict(sorted(grants.pending.items())))
@@ -171,7 +172,8 @@ def decode_state(snapshot: bytes) -> ReplicatedState:
     version = snapshot[len(MAGIC)]
     if version != FORMAT_VERSION:
         raise SnapshotError(f"snapshot has format version {version}; this callboard supports {FORMAT_VERSION}")
-    checksum, body = snapshot[len(MAGIC) + 1 : header_bytes], snapshot[header_bytes:]
+    checksum = snapshot[len(MAGIC) + 1 : header_bytes]
+    body = snapshot[header_bytes:]
     if _compute_checksum(body) != checksum:
         raise SnapshotError(f"snapshot of {len(snapshot)} bytes is damaged: its checksum does not match")
     level = _read_feature_level(body)

@@ -50,7 +50,8 @@ class TableView:
 
 def make_view(version: int, slot_bits: int, hosts: dict[int, HostEntry], tables: dict[str, SlotTable]) -> TableView:
     """Build a view from sorted copies of the mappings, and compute its digest."""
-    hosts, tables = dict(sorted(hosts.items())), dict(sorted(tables.items()))
+    hosts = dict(sorted(hosts.items()))
+    tables = dict(sorted(tables.items()))
     return TableView(version, slot_bits, hosts, tables, _compute_digest(version, slot_bits, hosts, tables))
 
 

@@ -156,7 +156,8 @@ def _changed_slots(before: HostNamespace, after: HostNamespace) -> list[list[obj
     """Return [actor type, slot, owner, since, fence, pending incarnations] for each changed slot."""
     found: list[list[object]] = []
     for kind, table in after.tables.items():
-        grants, old = after.grants.get(kind), before.tables.get(kind)
+        grants = after.grants.get(kind)
+        old = before.tables.get(kind)
         old_grants = before.grants.get(kind)
         if table is old and grants is old_grants:
             continue

@@ -179,7 +179,8 @@ class Handoff:
 
     def cancel_turn(self, actor_type: str, actor_id: str) -> None:
         """Cancel a moved actor's turn at an operator's request, at most once per CANCEL_RETRY_MS."""
-        activation, now = self._table.get(actor_type, actor_id), self._clock.now_ms()
+        activation = self._table.get(actor_type, actor_id)
+        now = self._clock.now_ms()
         if activation is None or activation.grant not in self._retained:
             return
         if activation.cancelled_ms is None or now >= activation.cancelled_ms + CANCEL_RETRY_MS:

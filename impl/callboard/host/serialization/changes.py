@@ -46,7 +46,8 @@ def extract_changes(value: Any, shape: Shape, payload: Payload, former: Payload)
 @lru_cache(maxsize=COMPILED_MAX)
 def _compile_reducer(outer: Shape, kind: Any) -> _Reducer | None:
     """Return the reducer for instances of `kind` at a place with the annotation `outer`. None keeps them whole."""
-    shape, is_root = select_member(outer, kind), pydantic_internals.is_root_model(kind)
+    shape = select_member(outer, kind)
+    is_root = pydantic_internals.is_root_model(kind)
     if not _has_collections(shape) or _is_constrained(outer, kind):
         return None  # constraints such as a minimum length apply to the whole value
     forms = (list, dict) if is_root else (list,) if kind in (list, set, frozenset) else (dict,)
@@ -119,7 +120,8 @@ def _reduce_dict(value: Any, item: Shape, payload: Payload, former: Payload) -> 
 
 
 def _reduce_list(value: Any, item: Shape, payload: Payload, former: Payload) -> Any:
-    parts, old = _split_list(payload), _split_list(former)
+    parts = _split_list(payload)
+    old = _split_list(former)
     places = list(compress(count(), map(ne, parts, old)))
     if len(places) <= len(parts) // 2 + 1:
         return [extract_changes(value[at], item, parts[at], old[at]) for at in places] + value[len(old) :]

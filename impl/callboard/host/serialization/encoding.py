@@ -206,7 +206,8 @@ def _make_converter(kind: Any) -> Callable[[Any], Any]:
 
 def _format_subclass(standard: Any, value: Any) -> str:
     """Return the result of an overridden `__str__`, or raise TypeError if it does not parse to the same value."""
-    text, kind = str(value), type(value)
+    text = str(value)
+    kind = type(value)
     with suppress(Exception):  # application classes may raise anything
         if standard.__str__(kind(text)) == standard.__str__(value):  # paths use the override for `==`
             return text

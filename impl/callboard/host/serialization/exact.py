@@ -52,7 +52,8 @@ def is_exact(value):
 
 def compile_predicate(shape: Shape) -> Callable[[Any], bool]:
     """Return a function that tests whether a value is exact. For an unsupported annotation, it is always false."""
-    compiler, condition = _Compiler(), "False"
+    compiler = _Compiler()
+    condition = "False"
     if not any(each.metadata or isinstance(each.annotation, TypeVar) for each in shape.walk()):  # no constraints
         with suppress(_UnsupportedError):
             condition = compiler.express(shape, "value")
@@ -76,7 +77,8 @@ class _Compiler:
 
     def express(self, shape: Shape, value: str) -> str:
         """Return the condition under which the expression `value` is exact."""
-        kind, parts = shape.kind, list(shape.parts.values())
+        kind = shape.kind
+        parts = list(shape.parts.values())
         if shape.has_fields:
             return f"{self._define_loop(shape)}(({value},))"
         if kind is Union and [each.kind for each in parts[1:]] == [NoneType]:

@@ -284,7 +284,8 @@ def _is_equal(value: Any, back: Any) -> bool:
 
 
 def _describe_type_mismatch(value: Any, back: Any, shape: Shape) -> str:
-    own, other = get_attributes(value.__class__), get_attributes(back.__class__)
+    own = get_attributes(value.__class__)
+    other = get_attributes(back.__class__)
     if own is not None and other is not None and (lost := [name for name in own if name not in other]):
         return f".{lost[0]}` would be lost: the annotated class has no such field"
     advice = ": annotate it with its type instead of Any" if shape.kind is Any else ""

@@ -157,10 +157,8 @@ class _RoundTripChecker:
         Raises:
             TypeError: The type cannot be serialized.
         """
-        kind, inner = (
-            shape.kind,
-            partial(self.generate_samples, field=field, by_pydantic=by_pydantic, validated=validated),
-        )
+        kind = shape.kind
+        inner = partial(self.generate_samples, field=field, by_pydantic=by_pydantic, validated=validated)
         for mark in (kind, *shape.metadata) if self.stored else ():
             if problem := pydantic_internals.explain_instability(mark):
                 raise TypeError(f"{field}the state could not be loaded {problem}")
@@ -364,7 +362,8 @@ def _check_defaults(shape: Shape, sample: Any) -> None:
 
 def _index_parts(value: Any) -> dict[int, Any]:
     """Return a value and all its stored parts, at any depth."""
-    found, left = dict[int, Any](), [value]
+    found = dict[int, Any]()
+    left = [value]
     while left:
         part = left.pop()
         if id(part) not in found and not isinstance(part, Enum):

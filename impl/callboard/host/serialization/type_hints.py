@@ -133,7 +133,8 @@ def unwrap_annotation(annotation: Any) -> tuple[Any, tuple[Any, ...]]:
     """Return an annotation's underlying type and its `Annotated` metadata."""
     metadata: tuple[Any, ...] = ()
     while True:
-        origin, arguments = get_origin(annotation) or annotation, get_args(annotation)
+        origin = get_origin(annotation) or annotation
+        arguments = get_args(annotation)
         if origin is Annotated or (arguments and getattr(origin, "_name", None) in _QUALIFIERS):
             annotation, metadata = arguments[0], metadata + arguments[1:]
         elif type(origin).__name__ == "TypeAliasType":  # from typing or typing_extensions

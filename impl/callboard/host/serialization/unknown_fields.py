@@ -296,9 +296,11 @@ def _match_keys(new: list[_Node], old: list[_Node], origins: dict[_Node, _Node],
 def _read_key(value: Any) -> bytes | None:
     """Return the encoded `id` field, or None if it is missing, empty or still the default."""
     if isinstance(value, Mapping):
-        key, default = value.get("id"), None
+        key = value.get("id")
+        default = None
     elif "id" in (get_attributes(value.__class__) or ()):
-        key, default = value.id, _get_default_key(value.__class__)
+        key = value.id
+        default = _get_default_key(value.__class__)
     else:
         return None
     return None if key in (None, "", default) else encode(key)

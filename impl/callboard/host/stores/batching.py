@@ -154,7 +154,8 @@ class Batcher(Generic[Request]):
 
     def _take_batch(self, queue: _Queue) -> list[_Entry]:
         batch: list[_Entry] = []
-        size_bytes, expired_s = 0, queue.loop.time() - self._timeout_ms / 1000
+        size_bytes = 0
+        expired_s = queue.loop.time() - self._timeout_ms / 1000
         limit = self._batch_limit
         if not queue.in_flight and len(queue.entries) > self._connections > 1:
             # With all callers in one batch, the host and the database would take turns instead of working in parallel.

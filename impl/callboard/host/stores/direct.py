@@ -130,9 +130,11 @@ async def change_store_id(store: Path | DatabaseUrl, old_id: str, new_id: str, t
 async def _open_transaction(store: Path | DatabaseUrl, timeout_ms: int, *, writes: bool) -> AsyncIterator[Fetch]:
     """Run the block in a transaction, which commits unless the block raises."""
     if isinstance(store, Path):
-        opened, known = _open_sqlite(store, timeout_ms, writes=writes), sqlite.FORMAT
+        opened = _open_sqlite(store, timeout_ms, writes=writes)
+        known = sqlite.FORMAT
     else:
-        opened, known = _open_postgres(store, timeout_ms, writes=writes), postgres_schema.FORMAT
+        opened = _open_postgres(store, timeout_ms, writes=writes)
+        known = postgres_schema.FORMAT
     async with opened as fetch:
         [(found,)] = await fetch("SELECT max(format) FROM callboard_store")
         if found is None:  # otherwise the store would look empty

@@ -29,7 +29,8 @@ class Sweeper:
     def run(self, sweep: Iterator[Activation]) -> None:
         """Run one slice now, and schedule the rest."""
         self._scheduled.pop(sweep, None)
-        until_ms, turns = self._clock.now_ms() + SLICE_MS, 0
+        until_ms = self._clock.now_ms() + SLICE_MS
+        turns = 0
         for steps, activation in enumerate(sweep, 1):
             if activation.deactivates and not activation.closed.is_set() and activation not in self._deactivating:
                 self._deactivating.add(activation)

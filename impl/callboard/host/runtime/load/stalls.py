@@ -91,7 +91,8 @@ def _is_gc_pause(clock: Clock, stall_ms: int) -> bool:
 
 def record_turn_stall(turn: Turn, clock: Clock, stall_ms: int) -> None:
     """Log and record that a step of a turn has just held the event loop."""
-    stalls, method = get_loop_stalls(), f"{turn.key.actor_type}.{turn.method}"
+    stalls = get_loop_stalls()
+    method = f"{turn.key.actor_type}.{turn.method}"
     if not _is_gc_pause(clock, stall_ms):
         stalls.warn_of_blocking("a turn", method, turn=turn.name, ms=stall_ms)
         if stall_ms >= BLOCKED_MS:
@@ -114,7 +115,8 @@ class StallDetector:
 
     def record_tick(self, due_ms: int, host: str) -> None:
         """Record a stall if the timer fired at least BLOCKED_MS late and no turn caused it."""
-        now_ms, total_ms = self._system.clock.now_ms(), 1000 * self._system.cpu_s()
+        now_ms = self._system.clock.now_ms()
+        total_ms = 1000 * self._system.cpu_s()
         before_ms, used_ms = self._fired_ms, total_ms - self._used_ms
         self._fired_ms, self._used_ms = now_ms, total_ms
         if before_ms is None:

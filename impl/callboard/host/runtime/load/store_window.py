@@ -71,7 +71,8 @@ class StoreWindow:
 
     async def measure(self, ticket: Ticket, access: Awaitable[Result]) -> Result:
         """Await an access, which is in flight meanwhile."""
-        began_ms, is_answered = self._clock.now_ms(), True
+        began_ms = self._clock.now_ms()
+        is_answered = True
         self._begin_access(ticket, began_ms)
         try:
             return await access

@@ -83,7 +83,8 @@ class UsageReporter:
 
     def report(self) -> host_pb2.Usage:
         """Return the current usage, which is rebuilt for each window and each table."""
-        view, now_ms = self._placement.protocol.view, self._clock.now_ms()
+        view = self._placement.protocol.view
+        now_ms = self._clock.now_ms()
         if view is None:
             return host_pb2.Usage()
         if view.version == self._usage.version and now_ms < self._began_ms + WINDOW_MS:
@@ -100,7 +101,8 @@ class UsageReporter:
 
     def _end_window(self, now_ms: int, slot_bits: int) -> None:
         duration_ms, self._began_ms, self._hottest = now_ms - self._began_ms, now_ms, None
-        window, most_ms = Counter[_Slot](), 0
+        window = Counter[_Slot]()
+        most_ms = 0
         for (kind, actor_id), ms in self._meter.take().items():
             if kind not in self._keys:
                 window[kind, slot_of(kind, actor_id, slot_bits)] += ms

@@ -52,7 +52,8 @@ class CrashBackoff:
         Raises:
             StoreError: The store failed, or it holds an actor's state under this key.
         """
-        stored, crashes = await self._store.load(key, fence), 0
+        stored = await self._store.load(key, fence)
+        crashes = 0
         now_ms = self._system.clock.wall_ms()
         if stored.value is not None:
             try:
