@@ -15,6 +15,7 @@ from callboard.testing.virtual_time import advance
 from tests.support.races.held import Event, HeldStore
 from tests.support.races.machine import Machine
 from tests.support.single_host import SETTINGS, SingleHost
+from tests.support.transactions import check_transactions
 
 
 class OneHost(Machine):
@@ -89,6 +90,7 @@ class OneHost(Machine):
         assert self.not_run.isdisjoint(self.turns), (
             f"calls {self.not_run.intersection(self.turns)} ran despite a definite error"
         )
+        check_transactions(self.host.runtime)
 
     async def end(self) -> None:
         await advance(600)

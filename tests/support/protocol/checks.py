@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from callboard.core.hosts.host import HostPhase, HostProtocol
 from callboard.core.hosts.host_events import HeldGrant
+from callboard.core.hosts.messages import NO_INCARNATION
 from callboard.core.state.versions import Policy
 from harness.checkers.violation import PropertyViolation
 from tests.support.protocol.parts import Process, Slot
@@ -14,6 +16,40 @@ if TYPE_CHECKING:
 
 LONGER_THAN_FAILURE_MS = 1000
 """More than the failure timeout of the network's settings, on the slowest clock."""
+
+HOST_STATES: dict[tuple[HostPhase, bool, bool, bool], tuple[Policy, ...]] = {
+    # phase, _leaving, _relinquished, _removed
+    (HostPhase.JOINING, False, False, False): (Policy.EXCLUSIVE, Policy.EVENTUAL),
+    (HostPhase.RUNNING, False, False, False): (Policy.EXCLUSIVE, Policy.EVENTUAL),
+    (HostPhase.RUNNING, True, False, False): (Policy.EXCLUSIVE,),
+    (HostPhase.RUNNING, True, True, False): (Policy.EXCLUSIVE,),
+    (HostPhase.LEAVING, True, True, False): (Policy.EVENTUAL,),
+    (HostPhase.LEAVING, True, True, True): (Policy.EXCLUSIVE, Policy.EVENTUAL),
+    (HostPhase.OVER, True, False, False): (Policy.EXCLUSIVE,),
+    (HostPhase.OVER, True, True, False): (Policy.EXCLUSIVE, Policy.EVENTUAL),
+    (HostPhase.OVER, True, True, True): (Policy.EXCLUSIVE, Policy.EVENTUAL),
+}
+"""The table in the docstring of `HostProtocol`, with the policies under which each state occurs."""
+
+
+def check_host_state(host: HostProtocol) -> None:
+    """Check the invariants in the docstring of `HostProtocol`."""
+    state = (host.phase, host._leaving is not None, host._relinquished, host._removed)
+    grants = host._held_grants
+    if host.policy not in HOST_STATES.get(state, ()):
+        problem = f"is in an undocumented state under policy {host.policy.value}"
+    elif host._leaving is not None and (host.phase is HostPhase.OVER) == grants.any_live():
+        problem = "did not stop exactly when its last grant ended"
+    elif host._relinquished and any(grants.admitting.values()):
+        problem = "admits turns after giving up its slots"
+    elif host._welcomed and (not host._connection or host.incarnation == NO_INCARNATION):
+        problem = "is welcomed without a connection or an incarnation"
+    elif host._cancelled and host._base_ms is None:
+        problem = "cancelled its turns before its first lease"
+    else:
+        return
+    text = f"{host.record.name} {problem}: (phase, _leaving, _relinquished, _removed) is {state}"
+    raise PropertyViolation("HostInvariants", text)
 
 
 def check_grants(network: ProtocolNetwork) -> None:

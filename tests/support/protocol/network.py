@@ -77,7 +77,7 @@ from callboard.core.state.table_view import build_view, make_view
 from callboard.core.state.versions import Policy
 from harness.checkers.violation import PropertyViolation
 from tests.support.log_entries import check_fits
-from tests.support.protocol.checks import check_grants
+from tests.support.protocol.checks import check_grants, check_host_state
 from tests.support.protocol.parts import (
     NAMESPACE,
     RATE_ERROR_PPM,
@@ -458,8 +458,10 @@ class ProtocolNetwork:
         """Pass an event to a host, and apply the effects."""
         if process.stopped and not isinstance(event, Tick):
             return
-        for effect in process.protocol.handle(event, process.clock.read(self.true_ms)):
+        protocol = process.protocol  # a rejoin replaces it
+        for effect in protocol.handle(event, process.clock.read(self.true_ms)):
             self._apply_host_effect(process, effect)
+        check_host_state(protocol)
 
     def _check_table(self, process: Process) -> None:
         """Check that a newly installed table matches the committed one and is not older than its predecessor."""
