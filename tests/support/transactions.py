@@ -15,6 +15,7 @@ def check_transactions(runtime: Runtime) -> None:
 
 
 def check_transaction(transaction: ActivationTransaction) -> None:
+    """Check one transaction, even if its activation has ended."""
     activation = transaction._activation
     commit = transaction._unconfirmed
     if transaction._inherited_doubt and (commit or transaction._rolled_back or transaction._save_failed):
