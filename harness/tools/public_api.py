@@ -20,8 +20,8 @@ from click.testing import CliRunner
 from google.protobuf.descriptor import FieldDescriptor
 
 from callboard import testing
+from callboard.cli.errors import RejectedError, UnknownError
 from callboard.cli.main import MODULES, load_command, main
-from callboard.cli.query import RejectedError, UnknownError
 from callboard.consensus import disk
 from callboard.consensus.etcd_engine import directory
 from callboard.consensus.pysyncobj_engine import identity, journal

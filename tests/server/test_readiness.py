@@ -10,7 +10,8 @@ import aiohttp
 import pytest
 from attrs import evolve
 
-from callboard.cli.doctor.command import _fetch_health, doctor
+from callboard.cli.admin import AdminClient
+from callboard.cli.doctor.command import _fetch_health
 from callboard.cli.doctor.host_rules import check_hosts
 from callboard.cli.doctor.reports import DiagnosticReport, HostReport
 from callboard.host import HostSettings, MemoryStore, Policy
@@ -61,9 +62,8 @@ async def test_health_probes_fail_if_the_internal_unix_socket_is_deleted(
             (healthy,) = (each for each in host.metrics.collect() if each.name == "callboard_host_healthy")
             assert healthy.samples[0].value == 0
             asked = HostReport("default", "h1", host.address, is_member=True)
-            flags = [f"--tls-ca-file={operator.ca}", f"--tls-cert-file={operator.certificate}"]
-            flags.append(f"--tls-key-file={operator.key}")
-            report = await _fetch_health(asked, doctor.make_context("doctor", flags).params)
+            admin = AdminClient((), 5000, operator.ca, operator.certificate, operator.key)
+            report = await _fetch_health(asked, admin)
             (finding,) = check_hosts(DiagnosticReport([], hosts=[report], handoff=admin_pb2.HandoffReply()))
             assert "/healthz" in finding.remedy
 

@@ -16,8 +16,10 @@ from typing import Any, TypeVar
 import click
 import msgspec
 
+from callboard.cli.admin import AdminClient
+from callboard.cli.errors import RejectedError, UnknownError
+from callboard.cli.options import connection_options, namespace_option, output_option
 from callboard.cli.printing import build_facts_table, build_table, escape_unprintable, format_timestamp, make_console
-from callboard.cli.query import RejectedError, UnknownError, connection_options, namespace_option, output_option
 from callboard.cli.store import parse_store, query_timeout_option
 from callboard.cli.types import Name, stack_decorators
 from callboard.core.durations import format_duration_ms
@@ -95,7 +97,16 @@ def actor() -> None:
     "--limit", type=click.IntRange(1, PAGE_MAX), metavar="N", default=100, show_default=True, help="Page size."
 )
 @_store_options
-def list_actors(actor_type: str, after: str | None, limit: int, namespace: str, output: str, **options: Any) -> None:
+def list_actors(
+    actor_type: str,
+    *,
+    after: str | None,
+    limit: int,
+    namespace: str,
+    output: str,
+    store: Path | DatabaseUrl,
+    timeout_ms: int,
+) -> None:
     """List the actors of TYPE that have saved state or reminders.
 
     Prints one page of ids, in byte order. In JSON, `next` is the value of --after for the next page, or null.
@@ -103,7 +114,7 @@ def list_actors(actor_type: str, after: str | None, limit: int, namespace: str, 
     Example: callboard actor list Counter
     """
     query = ActorQuery(namespace, actor_type, after=after or "", limit=limit + 1)
-    found = _read(lambda reader: reader.list_actors(query), **options)
+    found = _read(lambda reader: reader.list_actors(query), store, timeout_ms)
     ids, last = found[:limit], found[limit - 1] if found[limit:] else None
     if output == "json":
         click.echo(json.dumps({"ids": ids, "next": last}, indent=2))
@@ -113,14 +124,16 @@ def list_actors(actor_type: str, after: str | None, limit: int, namespace: str, 
     if last is not None:
         click.echo(f"For the next page, pass --after {escape_unprintable(shlex.quote(last))}", err=True)
     elif not ids:
-        click.echo(f"No {'more ' if after else ''}actors of {namespace}/{actor_type} in {options['store']}", err=True)
+        click.echo(f"No {'more ' if after else ''}actors of {namespace}/{actor_type} in {store}", err=True)
 
 
 @actor.command()
 @_type_argument
 @_id_argument
 @_store_options
-def show(actor_type: str, actor_id: str, namespace: str, output: str, **options: Any) -> None:
+def show(
+    actor_type: str, actor_id: str, *, namespace: str, output: str, store: Path | DatabaseUrl, timeout_ms: int
+) -> None:
     """Show an actor's saved state, its version and its reminders.
 
     The version rises with each commit. The schema version is that of `persistent`, or 0 for bytes from `context.save`.
@@ -136,9 +149,9 @@ def show(actor_type: str, actor_id: str, namespace: str, output: str, **options:
     """
     key = ActorKey(namespace, actor_type, actor_id)
     name = escape_unprintable(str(key))
-    stored, reminders = _read(lambda reader: reader.read_actor(key), **options)
+    stored, reminders = _read(lambda reader: reader.read_actor(key), store, timeout_ms)
     if stored.value is None and not reminders:
-        raise RejectedError(f"{name} has no state or reminders in {options['store']}")
+        raise RejectedError(f"{name} has no state or reminders in {store}")
     schema_version, state = None, None
     if stored.value is not None:
         try:
@@ -175,7 +188,16 @@ def show(actor_type: str, actor_id: str, namespace: str, output: str, **options:
 )
 @connection_options
 @output_option
-def call(actor_type: str, actor_id: str, method: str, arguments: bytes, output: str, **options: Any) -> None:
+def call(
+    actor_type: str,
+    actor_id: str,
+    method: str,
+    arguments: bytes,
+    *,
+    namespace: str | None,
+    output: str,
+    admin: AdminClient,
+) -> None:
     """Call a method of an actor, and print its result.
 
     JSON is an object of parameter names and values. Pass times, UUIDs and decimals as strings. Bytes, keys other than
@@ -197,12 +219,12 @@ def call(actor_type: str, actor_id: str, method: str, arguments: bytes, output: 
     """
 
     async def send() -> bytes:
-        async with _create_router(options) as router:
+        async with _create_router(admin, namespace) as router:
             try:
-                await router.ready(options["timeout_ms"])
+                await router.ready(admin.timeout_ms)
             except NotServedError as error:
                 raise RejectedError(f"the call was not sent: {error}") from None
-            return await router.client.call(actor_type, actor_id, method, arguments, timeout_ms=options["timeout_ms"])
+            return await router.client.call(actor_type, actor_id, method, arguments, timeout_ms=admin.timeout_ms)
 
     logger, quiet = logging.getLogger("callboard"), logging.NullHandler()
     logger.addHandler(quiet)  # the router's warnings would repeat the error
@@ -223,13 +245,13 @@ def call(actor_type: str, actor_id: str, method: str, arguments: bytes, output: 
     click.echo(json.dumps({"result": result}, indent=2) if output == "json" else _format_value(result))
 
 
-def _create_router(options: dict[str, Any]) -> Router:
-    files = [options[f"tls_{kind}_file"] for kind in ("ca", "cert", "key")]
-    if any(files) and not all(files):
+def _create_router(admin: AdminClient, namespace: str | None) -> Router:
+    ca, certificate, key = admin.tls_ca_file, admin.tls_cert_file, admin.tls_key_file
+    if any((ca, certificate, key)) and not all((ca, certificate, key)):
         raise click.UsageError("TLS needs all of --tls-ca-file, --tls-cert-file and --tls-key-file")
     try:
-        tls = HostTls(*files) if all(files) else None
-        return Router(cluster=",".join(options["addresses"]), namespace=options["namespace"], tls=tls)
+        tls = HostTls(ca, certificate, key) if ca and certificate and key else None
+        return Router(cluster=",".join(admin.addresses), namespace=namespace, tls=tls)
     except ValueError as error:
         raise click.UsageError(str(error)) from None
 

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import click
 
+from callboard.cli.errors import RejectedError
 from callboard.cli.main import load_command
 from callboard.cli.printing import print_facts
-from callboard.cli.query import RejectedError
 from callboard.cli.serve import build_settings
 from callboard.server.health import list_certificate_problems
 from callboard.system import SystemClock

@@ -59,9 +59,9 @@ class Commands(click.Group):
         return load_command(cmd_name) if cmd_name in MODULES else None
 
     @override
-    def main(self, *args: Any, **options: Any) -> Any:
+    def main(self, *args: Any, **keywords: Any) -> Any:
         try:
-            return super().main(*args, **options)
+            return super().main(*args, **keywords)
         except OSError as error:
             if error.errno not in {errno.ENOSPC, errno.EDQUOT} or error.filename is not None:
                 raise

@@ -15,6 +15,7 @@ from rich import box
 from rich.console import Console
 from rich.table import Table
 
+from callboard.cli.errors import UnknownError
 from callboard.core.durations import format_duration_ms
 
 NAMES_SHOWN_MAX = 10
@@ -86,6 +87,15 @@ def print_reply(reply: Message, output: str, show: Callable[[Console], None]) ->
         click.echo(json.dumps(_unquote_numbers(fields, reply), indent=2))
     else:
         show(make_console())
+
+
+def print_read_result(reply: Message, unconfirmed: str, output: str, show: Callable[[Console], None]) -> None:
+    """Print the result of `read_linearizable`. If it is unconfirmed, warn and exit with code 3."""
+    if unconfirmed:
+        warn(unconfirmed)
+    print_reply(reply, output, show)
+    if unconfirmed:
+        click.get_current_context().exit(UnknownError.exit_code)
 
 
 def _unquote_numbers(printed: Any, value: Any) -> Any:

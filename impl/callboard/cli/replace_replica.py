@@ -5,12 +5,13 @@ from __future__ import annotations
 import time
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
 
 import click
 
+from callboard.cli.admin import AdminClient
+from callboard.cli.errors import RejectedError, UnknownError
 from callboard.cli.files import require_unused, write_durably
-from callboard.cli.query import RejectedError, UnknownError, call_cluster, connection_options, make_unary_call
+from callboard.cli.options import connection_options
 from callboard.cli.types import ReplicaId
 from callboard.consensus.interface import EngineError
 from callboard.consensus.pysyncobj_engine.replace import decode_ticket
@@ -21,7 +22,7 @@ from callboard.protos.generated import admin_pb2
 @click.argument("replica_id", metavar="ID", type=ReplicaId())
 @click.argument("ticket", type=click.Path(path_type=Path, dir_okay=False))
 @connection_options
-def replace(replica_id: str, ticket: Path, **options: Any) -> None:
+def replace(replica_id: str, ticket: Path, admin: AdminClient) -> None:
     """Replace replica ID while the others keep serving.
 
     All other replicas must be running and listed in --address. They permanently reject the lost directory and hold a
@@ -40,20 +41,16 @@ def replace(replica_id: str, ticket: Path, **options: Any) -> None:
     """
     if not _is_ticket(ticket):
         require_unused(ticket)
-    survivors = _find_survivors(replica_id, options)
-    decided = _choose_ticket(replica_id, survivors, options)
+    survivors = _find_survivors(replica_id, admin)
+    decided = _choose_ticket(replica_id, survivors, admin)
     write_durably(ticket, decided + b"\n")
     started = time.monotonic()
     for name, address in survivors.items():
-        request = admin_pb2.ReplaceReplicaRequest(replica_id=replica_id, ticket=decided)
         try:
-            call_cluster(
-                make_unary_call("ReplaceReplica", request, admin_pb2.ReplaceReplicaReply, options),
-                {**options, "addresses": (address,)},
-            )
+            admin.at(address).replace_replica(replica_id, decided)
         except (RejectedError, UnknownError) as error:
             raise UnknownError(f"{name} has not accepted the ticket: {error.message}. Repeat this command") from None
-    _await_quorum(tuple(survivors.values()), options, started)
+    _await_quorum(admin.at(*survivors.values()), started)
     pause_s = time.monotonic() - started
     click.echo(
         f"{', '.join(survivors)} now reject the old directory of {replica_id}; a quorum was back in {pause_s:.1f} s.\n"
@@ -71,7 +68,7 @@ def _is_ticket(file: Path) -> bool:
         return False
 
 
-def _find_survivors(replica_id: str, options: dict[str, Any]) -> dict[str, str]:
+def _find_survivors(replica_id: str, admin: AdminClient) -> dict[str, str]:
     """Return the addresses of all other replicas, keyed by id.
 
     Raises:
@@ -80,12 +77,9 @@ def _find_survivors(replica_id: str, options: dict[str, Any]) -> dict[str, str]:
     """
     found: dict[str, admin_pb2.StatusReply] = {}
     addresses: dict[str, str] = {}
-    for address in options["addresses"]:
-        request = admin_pb2.StatusRequest(health=True)
+    for address in admin.addresses:
         try:
-            reply = call_cluster(
-                make_unary_call("Status", request, admin_pb2.StatusReply, options), {**options, "addresses": (address,)}
-            )
+            reply = admin.at(address).status(health=True)
         except UnknownError:
             continue  # probably the lost replica; other missing ones are reported below
         if reply.replica_id != replica_id:
@@ -110,22 +104,17 @@ def _find_survivors(replica_id: str, options: dict[str, Any]) -> dict[str, str]:
     return dict(sorted(addresses.items()))
 
 
-def _choose_ticket(replica_id: str, survivors: Mapping[str, str], options: dict[str, Any]) -> bytes:
+def _choose_ticket(replica_id: str, survivors: Mapping[str, str], admin: AdminClient) -> bytes:
     """Return a new ticket, or the ticket of an interrupted replacement that some survivors have accepted."""
-    request = admin_pb2.ReplaceReplicaRequest(replica_id=replica_id)
-    call = make_unary_call("ReplaceReplica", request, admin_pb2.ReplaceReplicaReply, options)
-    replies = [call_cluster(call, {**options, "addresses": (address,)}) for address in survivors.values()]
+    replies = [admin.at(address).replace_replica(replica_id) for address in survivors.values()]
     newest = max(replies, key=lambda reply: (reply.peer_set, reply.commit_index))
     return newest.ticket if all(reply.peer_set == newest.peer_set for reply in replies) else newest.present
 
 
-def _await_quorum(addresses: tuple[str, ...], options: dict[str, Any], started: float) -> None:
-    request = admin_pb2.StatusRequest(linearizable=True)
+def _await_quorum(admin: AdminClient, started: float) -> None:
     while True:
         try:
-            call_cluster(
-                make_unary_call("Status", request, admin_pb2.StatusReply, options), {**options, "addresses": addresses}
-            )
+            admin.status(linearizable=True)
         except UnknownError as error:
             if time.monotonic() - started > 30:
                 raise UnknownError(

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import click
 
+from callboard.cli.errors import RejectedError, UnknownError
 from callboard.cli.printing import escape_unprintable
-from callboard.cli.query import RejectedError, UnknownError
 from callboard.cli.types import DurationMs
 from callboard.core.state.store_owners import is_durable
 from callboard.host.common.errors import StoreError

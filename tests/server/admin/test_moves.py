@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import sys
 from pathlib import Path
-from typing import Any
 
 import click
 import pytest
@@ -13,9 +12,10 @@ from attrs import evolve
 from click.testing import CliRunner
 
 from callboard.cli import resize
+from callboard.cli.admin import AdminClient
 from callboard.cli.backup import restore_from
+from callboard.cli.errors import RejectedError
 from callboard.cli.main import main
-from callboard.cli.query import RejectedError
 from callboard.core.state.commands import CreateHostNamespace, CreateNamespace, DeleteNamespace
 from callboard.core.state.versions import Policy
 from callboard.host import Actor, MemoryStore, Router, method, supervisor
@@ -43,16 +43,10 @@ async def run_resize(former: Replica, new: Replica, file: Path) -> tuple[int, st
     return result.exit_code, result.output.splitlines()[-1]
 
 
-def make_cli_options(replica: Replica) -> dict[str, Any]:
-    """Return the CLI options that connect a command to this replica."""
-    tls = dict.fromkeys(("tls_ca_file", "tls_cert_file", "tls_key_file"))
-    return {"addresses": (f"127.0.0.1:{replica.grpc_port}",), "timeout_ms": 5000, **tls}
-
-
 def run_restore(file: Path, replica: Replica, successor: str) -> None:
     """Call `restore_from` in a Click context, as the CLI does."""
     with click.Context(click.Command("restore")):
-        restore_from(file, make_cli_options(replica), successor=successor)
+        restore_from(file, AdminClient((f"127.0.0.1:{replica.grpc_port}",), 5000), successor=successor)
 
 
 async def test_resize_keeps_actors_active(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

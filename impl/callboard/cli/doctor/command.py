@@ -11,16 +11,18 @@ import textwrap
 import time
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import TypeVar
 
 import click
 from attrs import asdict, evolve
-from google.protobuf.message import DecodeError
+from google.protobuf.message import DecodeError, Message
 
+from callboard.cli.admin import AdminClient, Call
 from callboard.cli.doctor.host_rules import RENEW
 from callboard.cli.doctor.replica_rules import diagnose, is_serving, list_recent_events, list_skipped_checks, summarize
 from callboard.cli.doctor.reports import DiagnosticReport, Finding, HostReport, ReplicaReport, Unanswered
-from callboard.cli.query import Call, UnknownError, make_unary_call, open_channel, query_options, retry_connect
+from callboard.cli.errors import UnknownError
+from callboard.cli.options import query_options
 from callboard.protos.generated import actors_pb2, admin_pb2
 from callboard.transport import NO_REPLY, Channel, Code, ConnectFailure, StatusError
 from callboard.transport.dialer import open_connection, resolve
@@ -57,7 +59,7 @@ Reply = TypeVar("Reply", admin_pb2.HandoffReply, admin_pb2.ListMembersReply)
 @click.option("--retired", multiple=True, metavar="NAMESPACE/TYPE", help="An actor type that no longer needs a host.")
 @query_options
 @click.pass_context
-def doctor(context: click.Context, /, retired: tuple[str, ...], output: str, **options: Any) -> None:
+def doctor(context: click.Context, /, retired: tuple[str, ...], output: str, admin: AdminClient) -> None:
     """Diagnose cluster problems and suggest fixes.
 
     Pass one or more replicas with --address. The others are tried at their advertised addresses.
@@ -72,7 +74,7 @@ def doctor(context: click.Context, /, retired: tuple[str, ...], output: str, **o
     for each in retired:
         if not all(each.partition("/")):
             raise click.BadParameter(f"{each!r} is not NAMESPACE/TYPE, such as default/Cart", param_hint="'--retired'")
-    found = evolve(asyncio.run(collect_report(options)), retired=retired)
+    found = evolve(asyncio.run(collect_report(admin)), retired=retired)
     findings = diagnose(found)
     serves = is_serving(found)
     if output == "json":
@@ -116,14 +118,14 @@ def _print(found: DiagnosticReport, findings: Sequence[Finding]) -> None:
             _print_paragraph(line, "- ", "  ")
 
 
-async def collect_report(options: dict[str, Any]) -> DiagnosticReport:
+async def collect_report(admin: AdminClient) -> DiagnosticReport:
     """Query all replicas concurrently, then the leader, then the hosts."""
-    reports = list(await asyncio.gather(*(_fetch_status(address, options) for address in options["addresses"])))
+    reports = list(await asyncio.gather(*(_fetch_status(address, admin) for address in admin.addresses)))
     asked = {report.address for report in reports}
     others = [address for address in _guess_other_addresses(reports) if address not in asked]
     clusters = {report.reply.cluster_id for report in reports if report.reply is not None}
     given = list(reports)
-    for found_at in await asyncio.gather(*(_fetch_status(address, options) for address in others)):
+    for found_at in await asyncio.gather(*(_fetch_status(address, admin) for address in others)):
         if found_at.reply is not None and found_at.reply.cluster_id in {"", *clusters}:
             same = [each for each in reports if each.reply and each.reply.replica_id == found_at.reply.replica_id]
             if not same:
@@ -135,22 +137,20 @@ async def collect_report(options: dict[str, Any]) -> DiagnosticReport:
         return found
     leaders_first = sorted(reports, key=lambda each: each.reply is None or not each.reply.leading)
     running = [report.address for report in leaders_first if report.reply is not None]
-    reasons = await asyncio.gather(*(_probe_quorum(address, options) for address in running))
+    reasons = await asyncio.gather(*(_probe_quorum(address, admin) for address in running))
     handoff = None
     if all(reasons):
         found = evolve(found, unconfirmed="; ".join(sorted(set(reasons))))
     else:
         running = [address for address, reason in zip(running, reasons, strict=True) if not reason]
-        handoff = await _call_any(running, "Handoff", admin_pb2.HandoffRequest(), admin_pb2.HandoffReply, options)
-    listed = await _call_any(
-        running, "ListMembers", admin_pb2.ListMembersRequest(), admin_pb2.ListMembersReply, options
-    )
+        handoff = await _call_any(running, admin_pb2.HandoffRequest(), admin_pb2.HandoffReply, admin)
+    listed = await _call_any(running, admin_pb2.ListMembersRequest(), admin_pb2.ListMembersReply, admin)
     if listed is None:
         return evolve(found, handoff=handoff, lacks_members=True)
     _correct_ages(listed, reports)
     members = [member for member in listed.members if member.host.address]
     identities = {reply.identity for reply in found.replies.values()}
-    hosts = [_check_cluster(host, identities) for host in await _fetch_host_reports(listed, handoff, options)]
+    hosts = [_check_cluster(host, identities) for host in await _fetch_host_reports(listed, handoff, admin)]
     return evolve(found, handoff=handoff, members=members, hosts=hosts)
 
 
@@ -211,7 +211,7 @@ def _guess_other_addresses(reports: Sequence[ReplicaReport]) -> list[str]:
 
 
 async def _call(
-    address: str, call: Call[Result], options: dict[str, Any], expects: ServingIdentity = ANY_REPLICA
+    address: str, call: Call[Result], admin: AdminClient, expects: ServingIdentity = ANY_REPLICA
 ) -> tuple[Result, int]:
     """Return a call's response and the local Unix time, in milliseconds, at which the successful attempt started."""
 
@@ -219,9 +219,9 @@ async def _call(
         before_ms = time.time_ns() // 1_000_000
         return await call(channel), before_ms
 
-    channel = open_channel(address, options, expects)
+    channel = admin.open_channel(address, expects)
     try:
-        return await retry_connect(call_timed, options)(channel)
+        return await admin.retry_connect(call_timed)(channel)
     finally:
         await channel.close()
 
@@ -231,17 +231,17 @@ def _measure_offset_ms(wall_ms: int, before_ms: int) -> tuple[int, int]:
     return wall_ms - time.time_ns() // 1_000_000, wall_ms - before_ms
 
 
-async def _fetch_status(address: str, options: dict[str, Any]) -> ReplicaReport:
+async def _fetch_status(address: str, admin: AdminClient) -> ReplicaReport:
     """Fetch one replica's local status, without a quorum check."""
-    call = make_unary_call("Status", admin_pb2.StatusRequest(health=True), admin_pb2.StatusReply, options)
+    call = admin.make_unary_call(admin_pb2.StatusRequest(health=True), admin_pb2.StatusReply)
     try:
-        reply, before_ms = await _call(address, call, options)
+        reply, before_ms = await _call(address, call, admin)
     except StatusError as error:
-        return await _diagnose_unreachable(address, error, options)
+        return await _diagnose_unreachable(address, error, admin)
     return ReplicaReport(address, reply, clock_ms=_measure_offset_ms(reply.health.wall_ms, before_ms))
 
 
-async def _diagnose_unreachable(address: str, error: StatusError, options: dict[str, Any]) -> ReplicaReport:
+async def _diagnose_unreachable(address: str, error: StatusError, admin: AdminClient) -> ReplicaReport:
     """Determine why a replica did not respond."""
     text = " ".join(error.text.split())
     if error.code is Code.UNIMPLEMENTED:
@@ -252,7 +252,7 @@ async def _diagnose_unreachable(address: str, error: StatusError, options: dict[
         )
     failure = await _probe_connection(address)
     if isinstance(failure, ConnectionRefusedError):
-        command = "`callboard serve`" if len(options["addresses"]) > 1 else "`callboard dev` or `callboard serve`"
+        command = "`callboard serve`" if len(admin.addresses) > 1 else "`callboard dev` or `callboard serve`"
         problem = "is not running or has not finished starting: connection refused"
         remedy = f"Start it ({command}). Its log shows whether it exits or is waiting for etcd or a certificate."
         return ReplicaReport(address, problem=problem, remedy=remedy, is_down=True, connect_error="connection refused")
@@ -260,17 +260,17 @@ async def _diagnose_unreachable(address: str, error: StatusError, options: dict[
         reason = "connection timed out" if isinstance(failure, TimeoutError) else str(failure.strerror or failure)
         remedy = "Check that its machine is up and reachable from here."
         return ReplicaReport(address, problem=f"cannot be reached: {reason}", remedy=remedy, connect_error=reason)
-    return await _diagnose_unresponsive(address, text, error.failure, options)
+    return await _diagnose_unresponsive(address, text, error.failure, admin)
 
 
 async def _diagnose_unresponsive(
-    address: str, text: str, failure: ConnectFailure | None, options: dict[str, Any]
+    address: str, text: str, failure: ConnectFailure | None, admin: AdminClient
 ) -> ReplicaReport:
     """Determine why a replica accepts connections but does not respond, typically a TLS error or a frozen process."""
     host, port = parse_host_port(address)
-    with_tls = options["tls_ca_file"] is not None
+    with_tls = admin.tls_ca_file is not None
     try:
-        certificate = await _fetch_certificate(host, port, options)
+        certificate = await _fetch_certificate(host, port, admin)
     except TimeoutError:
         problem = "accepts connections but does not respond: it is frozen, overloaded or still starting"
         remedy = (
@@ -300,13 +300,12 @@ async def _diagnose_unresponsive(
         problems = [str(error)]
     if problems:
         return ReplicaReport(address, problem=f"presents a certificate that {'; and '.join(problems)}", remedy=RENEW)
-    if with_tls and options["tls_cert_file"] is None:
+    if with_tls and admin.tls_cert_file is None:
         remedy = "Pass --tls-cert-file and --tls-key-file for a certificate with read access."
         return ReplicaReport(address, problem="requires a client certificate", remedy=remedy)
     if failure is ConnectFailure.TIMEOUT:
         problem = (
-            f"is running but did not respond within {options['timeout_ms'] / 1000:g} s: it or this machine is "
-            "overloaded"
+            f"is running but did not respond within {admin.timeout_ms / 1000:g} s: it or this machine is overloaded"
         )
         return ReplicaReport(address, problem=problem, remedy="Retry with a longer --timeout.")
     remedy = "Correct the address, or check its log."
@@ -318,7 +317,7 @@ async def _diagnose_unresponsive(
     return ReplicaReport(address, problem=f"does not respond: {text}", remedy=remedy)
 
 
-async def _fetch_certificate(host: str, port: int, options: dict[str, Any]) -> bytes:
+async def _fetch_certificate(host: str, port: int, admin: AdminClient) -> bytes:
     """Return the server's certificate without verifying it.
 
     Raises:
@@ -329,8 +328,8 @@ async def _fetch_certificate(host: str, port: int, options: dict[str, Any]) -> b
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
     context.set_alpn_protocols(["h2"])
-    if options["tls_cert_file"] is not None:  # otherwise the server would log and count a rejected caller
-        context.load_cert_chain(options["tls_cert_file"], options["tls_key_file"])
+    if admin.tls_cert_file is not None:  # otherwise the server would log and count a rejected caller
+        context.load_cert_chain(admin.tls_cert_file, admin.tls_key_file)
     async with TimeLimit(CONNECT_TIMEOUT_S):
         _, writer = await open_connection(host, port, ssl=context, server_hostname=host)
     try:
@@ -340,28 +339,28 @@ async def _fetch_certificate(host: str, port: int, options: dict[str, Any]) -> b
         writer.transport.abort()
 
 
-async def _probe_quorum(address: str, options: dict[str, Any]) -> str:
+async def _probe_quorum(address: str, admin: AdminClient) -> str:
     """Return why a linearizable read fails on this replica, or an empty string if it succeeds."""
-    call = make_unary_call("Status", admin_pb2.StatusRequest(linearizable=True), admin_pb2.StatusReply, options)
+    call = admin.make_unary_call(admin_pb2.StatusRequest(linearizable=True), admin_pb2.StatusReply)
     try:
-        await _call(address, call, options)
+        await _call(address, call, admin)
     except StatusError as error:
         return " ".join(error.text.split()) or str(error.code)
     return ""
 
 
 async def _call_any(
-    addresses: Sequence[str], method: str, request: Any, reply_class: type[Reply], options: dict[str, Any]
+    addresses: Sequence[str], request: Message, reply_class: type[Reply], admin: AdminClient
 ) -> Reply | None:
     """Try each replica in turn, and return the first reply or None."""
     for address in addresses:
         with suppress(StatusError):
-            return (await _call(address, make_unary_call(method, request, reply_class, options), options))[0]
+            return (await _call(address, admin.make_unary_call(request, reply_class), admin))[0]
     return None
 
 
 async def _fetch_host_reports(
-    listed: admin_pb2.ListMembersReply, handoff: admin_pb2.HandoffReply | None, options: dict[str, Any]
+    listed: admin_pb2.ListMembersReply, handoff: admin_pb2.HandoffReply | None, admin: AdminClient
 ) -> list[HostReport]:
     """Query current and vanished Python hosts, starting with those that are silent or were recently lost."""
     silent = {(each.namespace, each.name): each for each in (handoff.silent if handoff is not None else ())}
@@ -386,20 +385,20 @@ async def _fetch_host_reports(
         if not host.is_member and host.departed is not None and not host.departed.has_vanished:
             return host
         async with free.reserve():
-            return await _fetch_health(host, options)
+            return await _fetch_health(host, admin)
 
     ordered = sorted(hosts.values(), key=lambda each: each.departed is None and each.silent is None)
     return list(await asyncio.gather(*(probe(number, host) for number, host in enumerate(ordered))))
 
 
-async def _fetch_health(host: HostReport, options: dict[str, Any]) -> HostReport:
+async def _fetch_health(host: HostReport, admin: AdminClient) -> HostReport:
     """Fetch one host's health report, or determine why that fails."""
 
     async def call(channel: Channel) -> bytes:
-        return await channel.unary(HEALTH, b"", timeout_ms=options["timeout_ms"])
+        return await channel.unary(HEALTH, b"", timeout_ms=admin.timeout_ms)
 
     try:
-        reply, before_ms = await _call(host.address, call, options, HostIdentity.for_host(host.namespace, host.name))
+        reply, before_ms = await _call(host.address, call, admin, HostIdentity.for_host(host.namespace, host.name))
         health = actors_pb2.HostHealth.FromString(reply)
     except StatusError as error:
         return evolve(host, unanswered=await _classify_failure(host.address, error), text=error.text)
