@@ -12,6 +12,8 @@ import itertools
 import json
 import os
 import re
+import shlex
+import signal
 import socket
 import subprocess
 import sys
@@ -32,6 +34,7 @@ from callboard.cli.main import main
 from callboard.cli.printing import format_timestamp, print_reply
 from callboard.consensus.interface import ReadFailed
 from callboard.core.state.snapshot import decode_state, encode_state
+from callboard.host import Actor, MemoryStore, method
 from callboard.protos.generated import admin_pb2
 from callboard.server.admin.service import SERVICE
 from callboard.server.replica import Replica
@@ -39,7 +42,7 @@ from callboard.server.settings import HostServiceSettings
 from callboard.transport import OK, Code, Reason, ServerCall, Service, Status, StatusError
 from harness.cluster.processes import REPOSITORY
 from tests.support.log_driver import make_two_namespace_log
-from tests.support.replicas import LONG_TIMEOUTS, callboard, join, memory_settings, run_replica
+from tests.support.replicas import LONG_TIMEOUTS, callboard, join, make_host, memory_settings, run_replica, until
 from tests.support.transports import run_server
 
 CARTS = "--namespace=carts"
@@ -209,7 +212,89 @@ def test_a_full_output_disk_gives_a_one_line_error(words: str, tmp_path: Path) -
     command = [sys.executable, "-m", "callboard", *words.split()]
     with Path("/dev/full").open("wb") as full:
         done = subprocess.run(command, check=False, stdout=full, stderr=subprocess.PIPE, cwd=tmp_path)
-    assert (done.returncode, done.stderr) == (1, b"Error: cannot write the output: No space left on device\n")
+    assert (done.returncode, done.stderr) == (3, b"Error: cannot write the output: No space left on device\n")
+
+
+class Tally(Actor):
+    calls = 0
+
+    @method
+    async def add(self) -> str:
+        Tally.calls += 1
+        return "\N{SNOWMAN}"
+
+    @method
+    async def fail(self) -> None:
+        Tally.calls += 1
+        raise ValueError("sold out")
+
+    @method
+    async def hang(self) -> None:
+        Tally.calls += 1
+        await asyncio.Event().wait()
+
+
+async def start_command(replica: Replica, line: str) -> asyncio.subprocess.Process:
+    """Start `callboard LINE` from a shell, whose standard input is a pipe without a reader: `>&0` writes to it."""
+    environment = {"CALLBOARD_ADDRESS": f"127.0.0.1:{replica.grpc_port}", "PYTHONIOENCODING": "latin-1"}
+    reader, writer = os.pipe()
+    os.close(reader)
+    with os.fdopen(writer, "wb") as broken:
+        return await asyncio.create_subprocess_shell(
+            f"exec {shlex.quote(sys.executable)} -m callboard {line} --timeout=1m",
+            stdin=broken,
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.PIPE,
+            env=os.environ | environment | {"PYTHONUNBUFFERED": ""},
+        )
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("line", "code"),
+    [
+        ("actor call Tally a add >&0", 3),
+        ("actor call Tally a add >/dev/full", 3),
+        ("actor call Tally a add >/dev/full 2>&0", 3),
+        ("actor call Tally a add 1</dev/null", 3),
+        ("actor call Tally a add >&-", 0),
+        ("actor call Tally a add", 0),  # the encoding lacks the result's character
+        ("actor call Tally a fail 2>&0", 3),
+        ("actor call Tally a fail 2>&-", 3),
+        ("namespace create shop >&0", 3),
+        ("namespace create shop >&-", 0),
+    ],
+)
+async def test_unusable_output_does_not_make_an_effect_look_rejected(line: str, code: int) -> None:
+    Tally.calls = 0
+    async with run_replica() as replica, make_host(replica, "h", Tally, store=MemoryStore()):
+        process = await start_command(replica, line)
+        _, said = await process.communicate()
+        assert Tally.calls == 1 or "shop" in replica.state.host_namespaces
+    assert process.returncode == code, said
+    assert b"Traceback" not in said
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("line", ["actor call Tally a hang", "drain h --wait"])
+async def test_interrupt_does_not_make_an_effect_look_rejected(line: str) -> None:
+    Tally.calls = 0
+    async with run_replica() as replica, make_host(replica, "h", Tally, store=MemoryStore()):
+        process = await start_command(replica, line)
+        await until(lambda: bool(Tally.calls or replica.state.host_namespaces["default"].marks), "it has an effect")
+        process.send_signal(signal.SIGINT)
+        _, said = await process.communicate()
+    assert process.returncode == 3, said
+    assert b"may have had an effect" in said
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("redirection", "code"), [(">&-", 2), (">&0", 3)])
+async def test_a_backup_to_unusable_output_is_not_recorded(redirection: str, code: int) -> None:
+    async with run_replica() as replica, make_host(replica, "h", Tally, store=MemoryStore()):
+        process = await start_command(replica, f"backup - {redirection}")
+        _, said = await process.communicate()
+        assert (process.returncode, replica.state.last_backup_ms) == (code, 0), said
 
 
 ALL_CORDONED = "All hosts of Cart, Lamp in namespace carts are cordoned or draining (h1, h2): they keep their actors"

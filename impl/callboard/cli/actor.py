@@ -208,7 +208,7 @@ def call(
     namespace, not an operator's.
 
     Exits with 1 if the call was rejected or never sent, so that the method did not run. Exits with 3 if it may have
-    had an effect, because it raised or timed out.
+    had an effect, because it raised or timed out, or its result could not be printed.
 
     Example: callboard actor call Counter alice add '{"number": 2}'
     \f
@@ -234,8 +234,6 @@ def call(
         if error.definite:
             raise RejectedError(_escape_lines(str(error))) from None
         raise UnknownError(f"{_escape_lines(str(error))}\nThe call may have had an effect.") from None
-    except KeyboardInterrupt:  # click would exit with 1
-        raise UnknownError("interrupted\nThe call may have had an effect.") from None
     finally:
         logger.removeHandler(quiet)
     try:

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Collection
+from typing import TYPE_CHECKING
 
 import click
 
-from callboard.transport import Reason
+if TYPE_CHECKING:  # every command imports this module, even --help
+    from callboard.transport import Reason
 
 
 class RejectedError(click.ClickException):
@@ -16,7 +18,7 @@ class RejectedError(click.ClickException):
 
 
 class UnknownError(click.ClickException):
-    """No replica responded, or no quorum confirmed the response (exit code 3).
+    """The outcome is unknown, for example because no replica responded or no quorum confirmed it (exit code 3).
 
     Attributes:
         may_be_done: Whether a replica may have executed the request.

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import io
 import os
 import sys
+from collections.abc import Iterator
 from functools import cache
 from importlib import import_module
 from typing import Any
 
 import click
 from typing_extensions import override
+
+from callboard.cli.errors import UnknownError
 
 MODULES = {
     "new": "new",
@@ -43,9 +47,44 @@ MODULES = {
 }
 """The module that defines each command, in the order shown by --help."""
 
+_OUTPUT_ERRORS = {
+    errno.EPIPE,
+    errno.ECONNRESET,
+    errno.ENOSPC,
+    errno.EDQUOT,
+    errno.EFBIG,
+    errno.EIO,
+    errno.EBADF,
+    errno.EAGAIN,
+}
+"""The errors with which a write to standard output or standard error can fail."""
+
+
+@contextlib.contextmanager
+def _exit_if_output_fails() -> Iterator[None]:
+    """Exit with code 3, without a traceback, if standard output or standard error cannot be written."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno not in _OUTPUT_ERRORS or error.filename is not None:
+            raise
+        if error.errno != errno.EPIPE:  # a reader such as `head` leaves on purpose
+            with contextlib.suppress(OSError):
+                click.echo(f"Error: cannot write the output: {error.strerror}", err=True)
+        for stream in filter(None, (sys.stdout, sys.stderr)):
+            try:
+                stream.flush()
+            except OSError:  # Python would retry the flush and exit with 120
+                os.dup2(os.open(os.devnull, os.O_WRONLY), stream.fileno())
+        sys.exit(UnknownError.exit_code)
+
 
 class Commands(click.Group):
-    """A command group that imports commands lazily and reports a full disk without a traceback."""
+    """A command group that imports commands lazily, and exits with code 3 if one is cut short.
+
+    After a broken pipe or Ctrl-C, click would exit with 1. That means "rejected", but the command may have had its
+    effect.
+    """
 
     @override
     def list_commands(self, ctx: click.Context) -> list[str]:
@@ -59,15 +98,22 @@ class Commands(click.Group):
         return load_command(cmd_name) if cmd_name in MODULES else None
 
     @override
-    def main(self, *args: Any, **keywords: Any) -> Any:
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        with _exit_if_output_fails():  # prints --help and --version
+            return super().parse_args(ctx, args)
+
+    @override
+    def invoke(self, ctx: click.Context) -> Any:
         try:
+            with _exit_if_output_fails():
+                return super().invoke(ctx)
+        except KeyboardInterrupt:
+            raise UnknownError("interrupted\nA call or change that was under way may have had an effect.") from None
+
+    @override
+    def main(self, *args: Any, **keywords: Any) -> Any:
+        with _exit_if_output_fails():  # prints the command's error
             return super().main(*args, **keywords)
-        except OSError as error:
-            if error.errno not in {errno.ENOSPC, errno.EDQUOT} or error.filename is not None:
-                raise
-            click.echo(f"Error: cannot write the output: {error.strerror}", err=True)
-            os.dup2(os.open(os.devnull, os.O_WRONLY), 1)  # otherwise Python retries the flush and exits with 120
-            sys.exit(1)
 
 
 def _print_version(context: click.Context, _option: click.Parameter, is_given: bool) -> None:
@@ -91,7 +137,7 @@ def main() -> None:
     CALLBOARD_TLS_KEY_FILE.
 
     Exit codes: 0 success, 1 rejected, 2 usage error, 3 unknown outcome (no replica responded, no quorum confirmed
-    the response, or a failed call may have had an effect).
+    the response, a failed call may have had an effect, or the command was interrupted or could not write its output).
     """
     if isinstance(sys.stdout, io.TextIOWrapper):  # names may have characters that a terminal's encoding lacks
         sys.stdout.reconfigure(errors="backslashreplace")

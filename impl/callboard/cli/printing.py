@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import errno
 import json
+import os
 import sys
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -14,6 +16,7 @@ from google.protobuf.message import Message
 from rich import box
 from rich.console import Console
 from rich.table import Table
+from typing_extensions import override
 
 from callboard.cli.errors import UnknownError
 from callboard.core.durations import format_duration_ms
@@ -62,11 +65,18 @@ def format_times(count: int) -> str:
     return "once" if count == 1 else f"{count:,} times"
 
 
+class _Console(Console):
+    @override
+    def on_broken_pipe(self) -> None:
+        # rich would exit with 1, which means "rejected".
+        raise BrokenPipeError(errno.EPIPE, os.strerror(errno.EPIPE))
+
+
 def make_console() -> Console:
     """Return a console for standard output. Markup is disabled because host names may resemble it."""
-    # Do not wrap output that goes to a pipe or file.
-    width = None if sys.stdout.isatty() else 100_000
-    return Console(width=width, markup=False, emoji=False, highlight=False)
+    # Do not wrap output that goes to a pipe or file. `sys.stdout` is None if it is closed.
+    width = None if sys.stdout and sys.stdout.isatty() else 100_000
+    return _Console(width=width, markup=False, emoji=False, highlight=False)
 
 
 def escape_unprintable(text: str) -> str:

@@ -97,9 +97,7 @@ async def test_resize_tolerates_wrong_clock(tmp_path: Path, monkeypatch: pytest.
         assert code == 0, text
 
 
-async def test_failure_to_write_resize_file_reports_whether_group_retired(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_failed_resize_reports_whether_group_retired(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with run_replica() as former, run_replica(evolve(memory_settings(), await_restore=True)) as new:
         leader_epoch = await former.wait_for_leader_epoch()
         await leader_epoch.proposer.propose(CreateHostNamespace("default", Policy.EXCLUSIVE, 4, LONG_TIMEOUTS))
@@ -108,6 +106,10 @@ async def test_failure_to_write_resize_file_reports_whether_group_retired(
             code, text = await run_resize(former, new, tmp_path / "state")
         assert (code, "No space left" in text, former.state.successor) == (1, True, None)
         code, text = await run_resize(former, new, tmp_path / ("n" * 250))  # its temporary name is too long
+        assert (code, "The old group is retired" in text) == (3, True), text
+        with monkeypatch.context() as patched:
+            patched.setattr("callboard.server.admin.service.RESTORE_BYTES_MAX", 5)
+            code, text = await run_resize(former, new, tmp_path / "state")
         assert (code, "The old group is retired" in text) == (3, True), text
         assert (await run_resize(former, new, tmp_path / "state"))[0] == 0
 
