@@ -14,7 +14,7 @@ from typing import Any
 
 from harness.cluster.processes import DEADLINE_S, HOST, Process, ProcessError
 
-RUN = (sys.executable, "-m", "callboard.cli.main", "run", "--settle", "0", "--")
+RUN = (sys.executable, "-m", "callboard.cli.main", "run", "--")
 """Starts a command under `callboard run`."""
 
 

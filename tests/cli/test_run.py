@@ -95,7 +95,7 @@ def test_deregistration_waits_for_all_host_processes() -> None:
     for replica, survivor in zip(replicas, SURVIVORS, strict=True):
         membership = supervisor.HostRegistration("shop", "h", hello, (f"127.0.0.1:{replica.getsockname()[1]}",))
         hosts.append(shlex.join([sys.executable, "-ISc", HOST + survivor, msgspec.msgpack.encode(membership).hex()]))
-    command = [*RUN[:-2], "200ms", "--", "sh", "-c", "; ".join([*hosts, "read end"])]
+    command = [*RUN, "sh", "-c", "; ".join([*hosts, "read end"])]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as running:
         assert running.stdin is not None
         assert running.stdout is not None
