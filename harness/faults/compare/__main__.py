@@ -1,6 +1,6 @@
 """Inject the same three faults under each policy, and measure how many owners each actor id has.
 
-Takes about 90 seconds for each target. Fails if `exclusive` has a duplicate owner or a target does not converge.
+Takes about 30 seconds for each row. Fails if `exclusive` has a duplicate owner or a target does not converge.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Runs all faults against one target, with the fault suite's hosts and links and with default timeouts."""
+"""Runs one target's faults, with the fault suite's hosts and links and with default timeouts."""
 
 from __future__ import annotations
 
@@ -25,6 +25,7 @@ from harness.faults.nemesis.registry import NoEffectError
 from harness.faults.workload_host import NAMESPACE
 
 HOSTS, NEWCOMER = ("h1", "h2", "h3"), "h4"
+CRASHING = HOSTS[1]
 FAULT_S = 20.0
 STABLE_S = 3.0
 """How long an agreement must last to count as convergence."""
@@ -36,7 +37,8 @@ async def run_experiment(target: Target, directory: Path, say: Callable[[str], N
     Raises:
         ProcessError: The cluster did not start, or a host exited.
         TimeoutError: The replicas did not become ready or elect a leader.
-        NoEffectError: The partition let traffic through, or no actor id moved during a fault.
+        NoEffectError: The partition let traffic through, `callboard run` did not deregister the crashed host, or no
+            actor id moved during a fault.
     """
     say(f"{target.name}: starting three replicas and three hosts")
     async with target.make_cluster(directory) as cluster:
@@ -63,11 +65,8 @@ class _Experiment:
                 self._start_host(name, self.cluster.servers)
             if await self._wait_for_agreement() is None:
                 raise ProcessError(f"the hosts did not agree on a first table within {CONVERGENCE_S:g} s")
-            return [
-                await self._inject(PARTITION, self._partition_host()),
-                await self._inject(PAUSE, self._pause_leader()),
-                await self._inject(CRASH, self._crash_host()),
-            ]
+            injections = {PARTITION: self._partition_host, PAUSE: self._pause_leader, CRASH: self._crash_host}
+            return [await self._inject(name, injections[name]()) for name in self.target.faults]
         finally:
             kill_all(self.hosts.values())
 
@@ -105,8 +104,11 @@ class _Experiment:
     @asynccontextmanager
     async def _crash_host(self) -> AsyncIterator[int]:
         """Kill a host. It stays down, so this must be the last fault."""
-        self.hosts[HOSTS[1]].crash()
+        host = self.hosts[CRASHING]
+        host.crash()
         yield time.monotonic_ns()
+        if host.has_parent and "is dead; deregistered" not in host.log_tail():
+            raise NoEffectError(f"callboard run did not deregister {host.name}\n{host.log_tail()}")
 
     def _start_host(self, name: str, replicas: Sequence[ServerProcess]) -> None:
         module, directory = "harness.faults.workload_sidecar", self.cluster.directory
@@ -114,7 +116,8 @@ class _Experiment:
         if self.target.policy is not Policy.BARRIER:
             module = "harness.faults.workload_host"
             options |= {"policy": self.target.policy, "store": str(directory / "state.db")}
-        self.hosts[name] = HostProcess(name, 0, directory, module=[module], options=options)
+        has_parent = self.target.is_supervised and name == CRASHING
+        self.hosts[name] = HostProcess(name, 0, directory, module=[module], options=options, has_parent=has_parent)
         self.hosts[name].start()
 
     def _read_samples(self) -> list[Note]:

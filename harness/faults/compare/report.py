@@ -17,7 +17,7 @@ from harness.tools.documents import format_markdown_table, make_terminal_table
 
 HEADINGS = ("Fault", "Target", "Two owners", "Unserved", "Converged")
 SIMULATED = "The sidecars are simulated: they speak Dapr's protocol, but run no actors."
-WIDTH, LEFT, TOP, PANEL, GAP, ROW, PLOT = 1000, 92, 66, 280, 26, 74, 48
+WIDTH, LEFT, TOP, PANEL, GAP, ROW, PLOT = 1040, 132, 66, 280, 26, 74, 48
 DUPLICATED, UNSERVED, BAND, INK, SOFT = "#d55e00", "#0072b2", "#eceef1", "#17202a", "#56616c"
 
 
@@ -97,8 +97,12 @@ def draw_chart(results: Sequence[Result]) -> str:
     for column, fault in enumerate(FAULTS):
         left = LEFT + column * (PANEL + GAP)
         parts.append(_draw_text(left, TOP - 18, fault.capitalize(), bold))
-        for result in (each for each in results if each.fault == fault):
-            parts += _draw_panel(result, left, TOP + 10 + ROW * targets.index(result.target), PANEL / last_s)
+        measured = {each.target: each for each in results if each.fault == fault}
+        for row, name in enumerate(targets):
+            if name in measured:
+                parts += _draw_panel(measured[name], left, TOP + 10 + ROW * row, PANEL / last_s)
+            else:
+                parts.append(_draw_text(left, TOP + ROW * row + 38, "not measured"))
         for at_s in (number * step_s for number in range(int(last_s / step_s) + 1)):
             parts.append(
                 _draw_text(left + at_s * PANEL / last_s, axis_y, f"{at_s:g} s", f'fill="{SOFT}" text-anchor="middle"')

@@ -25,21 +25,26 @@ class Target:
         counterexamples: By fault, the TLC config that shows how two owners arise. Two owners under any other fault
             fail the command.
         make_cluster: Returns three replicas, not yet started, that keep their files in the given directory.
+        faults: The faults to inject, in the order of FAULTS.
+        is_supervised: Whether the host that crashes runs under `callboard run`.
     """
 
     name: str
     policy: Policy
     counterexamples: Mapping[str, str]
     make_cluster: Callable[[Path], Cluster] = lambda directory: Cluster(directory=directory)
+    faults: Sequence[str] = FAULTS
+    is_supervised: bool = False
 
 
 def list_targets(dapr_binary: Path | None) -> list[Target]:
-    """Return callboard under each policy, and Dapr's placement service if its binary is given."""
+    """Return callboard under each policy and under `callboard run`, and Dapr's placement service if its binary is given."""
     eventual = {PARTITION: "MCEventualDissemination_BadRemovedHost", PAUSE: "MCEventualDissemination_BadDuplicate"}
     barrier = {PARTITION: "MCBarrierDissemination_BadDuplicate", PAUSE: "MCBarrierDissemination_BadLeaderChange"}
     dapr = {PARTITION: "MCUpstreamBarrier_BadDoubleActivation", PAUSE: "MCUpstreamBarrier_BadLeaderForgets"}
     targets = [
         Target("exclusive", Policy.EXCLUSIVE, {}),
+        Target("exclusive+run", Policy.EXCLUSIVE, {}, faults=(CRASH,), is_supervised=True),
         Target("eventual", Policy.EVENTUAL, eventual),
         Target("barrier", Policy.BARRIER, barrier),
     ]

@@ -9,13 +9,14 @@ import msgspec
 import pytest
 from attrs import evolve
 
+from callboard.core.state.versions import Policy
 from harness.checkers.history import Fault, Note
 from harness.cluster.processes import REPOSITORY
 from harness.faults.compare.__main__ import PUBLISHED_CHART, PUBLISHED_RESULTS
 from harness.faults.compare.experiment import run_experiment
 from harness.faults.compare.report import draw_chart, format_markdown
 from harness.faults.compare.results import Result, find_agreement, has_takeover, measure
-from harness.faults.compare.targets import PARTITION, Target, list_targets
+from harness.faults.compare.targets import CRASH, FAULTS, PARTITION, Target, list_targets
 from harness.faults.samples import SAMPLED_IDS
 from harness.modelcheck.explore.tours import TOURS
 from tests.support.histories import MS, note
@@ -68,6 +69,13 @@ def test_takeover_is_counted_only_if_actors_move_during_the_fault(successor: str
     assert has_takeover(FAULT, samples) == counts
 
 
+def test_chart_marks_faults_that_a_target_did_not_run() -> None:
+    result = measure_takeover(serve("h1", FEW, 0, 14))
+    complete = [evolve(result, fault=fault) for fault in FAULTS]
+    assert "not measured" not in draw_chart(complete)
+    assert draw_chart([*complete, evolve(result, target="other", fault=CRASH)]).count("not measured") == 2
+
+
 def test_each_allowed_anomaly_has_an_explained_counterexample() -> None:
     assert {name for each in list_targets(Path("placement")) for name in each.counterexamples.values()} <= TOURS.keys()
 
@@ -83,5 +91,5 @@ def test_the_readme_shows_the_published_run() -> None:
 @pytest.mark.parametrize("target", list_targets(None), ids=lambda target: target.name)
 async def test_only_exclusive_has_no_duplicates_on_real_replicas(target: Target, tmp_path: Path) -> None:
     results = await run_experiment(target, tmp_path, print)
-    assert [each.problem for each in results] == ["", "", ""]
-    assert any(each.duplicated_ids for each in results) == (target.name != "exclusive")
+    assert [each.problem for each in results] == [""] * len(target.faults)
+    assert any(each.duplicated_ids for each in results) == (target.policy is not Policy.EXCLUSIVE)
