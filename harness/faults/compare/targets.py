@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 
@@ -38,7 +38,7 @@ class Target:
 
 
 def list_targets(dapr_binary: Path | None) -> list[Target]:
-    """Return callboard under each policy and under `callboard run`, and Dapr's placement service if its binary is given."""
+    """Return each policy, `exclusive` under `callboard run`, and Dapr's placement service if its binary is given."""
     eventual = {PARTITION: "MCEventualDissemination_BadRemovedHost", PAUSE: "MCEventualDissemination_BadDuplicate"}
     barrier = {PARTITION: "MCBarrierDissemination_BadDuplicate", PAUSE: "MCBarrierDissemination_BadLeaderChange"}
     dapr = {PARTITION: "MCUpstreamBarrier_BadDoubleActivation", PAUSE: "MCUpstreamBarrier_BadLeaderForgets"}
