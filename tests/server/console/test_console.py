@@ -9,6 +9,7 @@ import aiohttp
 import pytest
 from attrs import evolve
 
+from callboard.cli.dev_server import DEV_HANDOFF
 from callboard.core.state.commands import CommitHostBatch, CreateHostNamespace, Removal
 from callboard.core.state.slot_records import Cause, HostRecord
 from callboard.core.state.versions import Policy
@@ -119,6 +120,19 @@ async def test_manual_actor_move_appears_in_console_and_metrics() -> None:
         async with open_page(get_console_url(replica), **DESKTOP) as page:
             await page.get_by_text("balancing keys and CPU time").wait_for()
             await page.get_by_text(f"of Cart moved from {giver} to {taker}: an operator moved 'alice'").wait_for()
+
+
+@pytest.mark.slow
+async def test_old_load_figures_are_shown_with_their_age() -> None:
+    async with run_replica() as replica:
+        leader_epoch = await replica.wait_for_leader_epoch()
+        await leader_epoch.proposer.propose(CreateHostNamespace("default", Policy.EXCLUSIVE, 10, DEV_HANDOFF))
+        async with (
+            make_host(replica, "h1", Cart, store=MemoryStore()),
+            open_page(get_console_url(replica), **DESKTOP) as page,
+        ):
+            await page.get_by_text("Actors, turns, keys and cores are up to").wait_for()
+            assert await find_readability_problems(page) == []
 
 
 @pytest.mark.slow

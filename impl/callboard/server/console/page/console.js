@@ -6,6 +6,7 @@ const DONE_MS = 15000; // how long a success notice stays visible
 const ROWS_MAX = 100;
 const NAMED_MAX = 4; // hosts in one line
 const RATE_WINDOW_MS = 10000;
+const FRESH_MS = 3000; // older load figures are shown with their age
 const COLOURS = ["#0072b2", "#e69f00", "#009e73", "#cc79a7", "#56b4e9", "#d55e00", "#f0e442", "#8a7fd6"]; // colour-blind safe
 const HIGHLIGHT_OTHERS = 0.22; // opacity of other hosts' slots
 
@@ -300,8 +301,15 @@ function rows(space, hosts) {
     if ($("rows").children[at] !== row) $("rows").insertBefore(row, $("rows").children[at] ?? null);
   });
   while ($("rows").children.length > wantedRows.length) $("rows").lastChild.remove();
+  $("load-age").textContent = describeLoadAge(shown);
   const hidden = fitting.length - Math.min(fitting.length, ROWS_MAX);
   replace($("more"), !hidden ? [] : [element("button", { id: "all" }, showAll ? `Show ${ROWS_MAX} only` : `Show all ${whole.format(fitting.length)}`)]);
+}
+
+// Load travels with lease renewals, which are rare under a long lease, such as that of `callboard dev`.
+function describeLoadAge(hosts) {
+  const ageMs = Math.max(0, ...hosts.filter((host) => host.actors !== undefined).map((host) => host.heard_ms ?? 0));
+  return ageMs > FRESH_MS ? `Actors, turns, keys and cores are up to ${seconds(ageMs)} old. Hosts report them when they renew their leases.` : "";
 }
 
 // Updates an existing row in place to preserve focus.
