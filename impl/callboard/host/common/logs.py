@@ -83,6 +83,8 @@ class TurnWarnings:
     """The records of this minute by level, so that a flood of warnings cannot hide an error."""
     _minute: asyncio.TimerHandle | None = field(init=False, default=None)
     _outages: RejectionThrottle = field(init=False, factory=RejectionThrottle)
+    _idle_types: set[str] = field(init=False, factory=set)
+    """The actor types whose tasks the idle timeout has cancelled in this minute."""
 
     def log_failure(self, turn: str, error: BaseException, *, reaches_caller: bool) -> None:
         """Log the exception that ended a turn. It is an error if no caller can handle it, and otherwise a warning.
@@ -103,6 +105,12 @@ class TurnWarnings:
             level = logging.WARNING if reaches_caller else logging.ERROR
             self._log(level, "an actor raised an exception", turn=turn, exc_info=error)
 
+    def log_idle_cancellation(self, actor_type: str, task: str) -> None:
+        """Warn that the idle timeout cancels a task. Some types always run one, so each is logged once a minute."""
+        if actor_type not in self._idle_types:
+            self._idle_types.add(actor_type)
+            self.warn("the idle timeout cancels a running background task", task=task)
+
     def warn(self, text: str, **fields: object) -> None:
         """Log a warning, unless there were too many in this minute."""
         self._log(logging.WARNING, text, **fields)
@@ -119,6 +127,7 @@ class TurnWarnings:
         if self._minute is not None:
             self._minute.cancel()
             self._minute = None
+        self._idle_types.clear()
         for level, records in ((logging.WARNING, "warnings"), (logging.ERROR, "errors")):
             if (left_out := self._counts.pop(level, 0) - RECORDS_PER_MINUTE) > 0:
                 text = f"suppressed further {records} about turns in the last minute"

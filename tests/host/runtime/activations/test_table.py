@@ -151,6 +151,23 @@ async def test_eviction_skips_busy_actors() -> None:
     assert [await host.actor(Counter, "1").add(), await turn] == [3, 2]
 
 
+async def test_idle_timeout_warns_once_a_minute_per_type_about_running_tasks(caplog: pytest.LogCaptureFixture) -> None:
+    host = SingleHost(Counter, Hooked)
+    host.give()
+    for _ in range(2):
+        caplog.clear()
+        for kind in (Counter, Hooked):
+            await host.actor(kind, "finished").add_in_background(1)
+            await host.actor(kind, "first").add_in_background(600_000)
+            await host.actor(kind, "second").add_in_background(600_000)
+        await advance(90_000)
+        assert list_active(host) == []
+        assert caplog.messages == [
+            f"the idle timeout cancels a running background task: task='default/{name}/first.task add'"
+            for name in ("Counter", "Hooked")
+        ]
+
+
 async def test_slow_eviction_hooks_keep_activations_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Hooked, "hook_ms", 60_000)
     host = await fill(Hooked, 1)
