@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Sequence
 from html import escape
 from pathlib import Path
@@ -74,6 +75,16 @@ def render_cards(entries: Iterable[tuple[str, str]]) -> str:
         + "".join(f"<div><b>{escape(v)}</b><span>{escape(n)}</span></div>" for v, n in entries)
         + "</div>"
     )
+
+
+def render_prose(text: str) -> Markup:
+    """Render a message that was written for the terminal, where backticks mark code."""
+    return Markup(re.sub(r"`([^`]+)`", r"<code>\1</code>", escape(text)))
+
+
+def render_list(items: Iterable[str]) -> str:
+    """Render messages as a bulleted list."""
+    return "<ul>" + "".join(f"<li>{render_prose(item)}</li>" for item in items) + "</ul>"
 
 
 def render_preformatted(lines: Iterable[str]) -> str:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Iterator
-from html import escape
 from pathlib import Path
 from typing import Any
 
@@ -16,8 +15,10 @@ from harness.faults.report.document import (
     render_badge,
     render_cards,
     render_document,
+    render_list,
     render_navigation,
     render_preformatted,
+    render_prose,
     render_section,
     render_table,
 )
@@ -42,7 +43,7 @@ def render_run(results: dict[str, Any], history: History, directory: Path) -> st
         each for each in results["results"] if each["verdict"] == "invalid" or each["checker"] in results["problems"]
     ]
     explained = find_named_actors(line for result in found for line in result["explanation"])
-    remarks = f"<p>{escape(' '.join(iter_remarks(results)))}</p>"
+    remarks = render_list(iter_remarks(results))
     parts = [
         ("guarantees", "Membership and placement", _render_verdicts(results, headline=True) + remarks),
         ("findings", "Findings", _render_findings(view, results, found) + _link_porcupine(directory)),
@@ -151,7 +152,7 @@ def _render_head(results: dict[str, Any], history: History) -> str:
         (f"{effective} of {effective + failed}", f"faults with a proven effect{missed}"),
         *((str(stats[name]), name) for name in ("actor moves", "new leader epochs", "stale accesses rejected")),
     ]
-    about = f"<p>{escape(schedule['about'])}</p>" if schedule["about"] else ""
+    about = f"<p>{render_prose(schedule['about'])}</p>" if schedule["about"] else ""
     cluster = describe_cluster(schedule)
     return f'<h1>{verdict}{schedule["name"]}</h1>{about}<p class="soft">{cluster}</p>{render_cards(entries)}'
 
@@ -177,7 +178,12 @@ def _link_porcupine(directory: Path) -> str:
 
 def _render_verdicts(results: dict[str, Any], *, headline: bool) -> str:
     rows = [
-        (render_badge(each["verdict"]), each["checker"], MEANING[each["checker"]], describe_evidence(each))
+        (
+            render_badge(each["verdict"]),
+            each["checker"],
+            MEANING[each["checker"]],
+            render_prose(describe_evidence(each)),
+        )
         for each in results["results"]
         if (each["checker"] in HEADLINE) == headline
     ]

@@ -15,6 +15,7 @@ from harness.checkers.history import Fault, Outcome, Recorder, save
 from harness.faults.__main__ import main
 from harness.faults.callers import Callers
 from harness.faults.campaign import describe_detections, format_stat, summarize
+from harness.faults.report.document import render_list
 from harness.faults.report.owners import EXCERPT_ROWS_MAX, render_excerpt
 from harness.faults.report.run import PAGE, longest_wait_s
 from harness.faults.report.terminal import describe_run, draw_timeline
@@ -92,6 +93,13 @@ class ParsedPage(HTMLParser):
 
     def handle_data(self, data: str) -> None:
         self.words += data
+        assert "`" not in data or not {"pre", "script"}.isdisjoint(self.open), f"raw backticks in {data!r}"
+
+
+def test_remarks_are_separate_items_with_code_marked_up() -> None:
+    assert (
+        render_list(["1 < 2.", "Run `a <b>`."]) == "<ul><li>1 &lt; 2.</li><li>Run <code>a &lt;b&gt;</code>.</li></ul>"
+    )
 
 
 @pytest.mark.slow
