@@ -182,11 +182,18 @@ def format_summary(heading: str, outcomes: Sequence[Outcome]) -> str:
     return "\n\n".join(sections) + "\n"
 
 
+def describe_commit() -> str:
+    """Return the commit under test. Without a repository of its own, git would name that of an enclosing one."""
+    if not (REPOSITORY / ".git").exists():
+        return "unknown"
+    describe = ["git", "describe", "--always", "--dirty"]
+    described = subprocess.run(describe, cwd=REPOSITORY, capture_output=True, text=True, check=False)
+    return described.stdout.strip() or "unknown"
+
+
 def run_parts(parts: Sequence[Part], size: str, directory: Path) -> bool:
     """Run parts in sequence, and update the summary in `directory` after each. Returns whether none failed."""
-    describe = ["git", "describe", "--always", "--dirty"]
-    commit = subprocess.run(describe, cwd=REPOSITORY, capture_output=True, text=True, check=False).stdout.strip()
-    heading = f"Commit {commit or 'unknown'}, size {size}, {os.cpu_count()} cores, {time.strftime('%Y-%m-%d %H:%M')}."
+    heading = f"Commit {describe_commit()}, size {size}, {os.cpu_count()} cores, {time.strftime('%Y-%m-%d %H:%M')}."
     directory.mkdir(parents=True, exist_ok=True)
     summary, outcomes = directory / "summary.md", [Outcome(part) for part in parts]
     for number, outcome in enumerate(outcomes, 1):

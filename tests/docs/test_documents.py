@@ -19,6 +19,7 @@ DOCUMENTS = (
     "README.md",
     "ARCHITECTURE.md",
     "CONTRIBUTING.md",
+    "impl/README.md",
     "spec/*.md",
     "spec/guide/limits.md",
     "tests/*.md",

@@ -5,13 +5,16 @@ from __future__ import annotations
 import subprocess
 from pathlib import Path
 
+from harness.cluster.programs import find_program, suggest_package
 from harness.runbooks.earlier_wheel import FIXTURES, find_oldest_compatible_commit
 
 
 def test_oldest_compatible_commit_has_current_format_and_protocol(tmp_path: Path) -> None:
+    program = find_program("git", suggest_package("git"))
+
     def git(*arguments: str) -> str:
         identity = ("-c", "user.name=test", "-c", "user.email=test@example.com", "-c", "commit.gpgsign=false")
-        return subprocess.check_output(["git", *identity, *arguments], cwd=tmp_path, text=True).strip()
+        return subprocess.check_output([program, *identity, *arguments], cwd=tmp_path, text=True).strip()
 
     def commit(path: str, text: str) -> str:
         (tmp_path / path).parent.mkdir(parents=True, exist_ok=True)
