@@ -21,7 +21,7 @@ from attrs import define, field
 
 from callboard.transport.tls import ClientTlsFiles
 from harness.cluster.processes import DEADLINE_S, HOST, PortLease, Process, kill_all
-from harness.cluster.programs import find_program
+from harness.cluster.programs import find_program, suggest_package
 
 
 class EtcdMember(Process):
@@ -51,7 +51,7 @@ class EtcdCluster:
     _program: str = field(init=False)
 
     def __attrs_post_init__(self) -> None:
-        etcd = self._program = find_program("etcd", "sudo apt-get install etcd-server")
+        etcd = self._program = find_program("etcd", suggest_package("etcd-server"))
         self.directory.mkdir(parents=True, exist_ok=True)
         self._lease = PortLease(2 * self.size)
         names = [f"etcd-{number}" for number in range(1, self.size + 1)]

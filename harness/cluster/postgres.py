@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Self
 
 from harness.cluster.processes import DEADLINE_S, HOST, PortLease, Process, ProcessError
-from harness.cluster.programs import MissingProgramError, find_program
+from harness.cluster.programs import MissingProgramError, find_program, suggest_package
 
 INSTALLED = Path("/usr/lib/postgresql")
 UNPRIVILEGED = ("postgres", "nobody")
@@ -35,7 +35,7 @@ def find_postgres() -> Path:
     for place in places:
         if (place / "postgres").exists() and (place / "initdb").exists():
             return place
-    raise MissingProgramError("no postgres: sudo apt-get install postgresql")
+    raise MissingProgramError(f"no postgres: {suggest_package('postgresql')}")
 
 
 class PostgresServer:
@@ -187,7 +187,7 @@ class PgBouncer:
     """
 
     def __init__(self, server: PostgresServer, *options: str) -> None:
-        pooler = find_program("pgbouncer", "sudo apt-get install pgbouncer")
+        pooler = find_program("pgbouncer", suggest_package("pgbouncer"))
         self._server = server
         self._lease = PortLease(1)
         self._directory = Path(tempfile.mkdtemp(prefix="callboard-pgbouncer-"))

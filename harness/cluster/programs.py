@@ -19,6 +19,13 @@ class MissingProgramError(click.ClickException):
     """
 
 
+def suggest_package(package: str) -> str:
+    """Return the hint for installing a Debian package, or its equivalent on a system without apt-get."""
+    if shutil.which("apt-get"):
+        return f"sudo apt-get install {package}"
+    return f"install your system's equivalent of the Debian package {package}"
+
+
 def find_program(name: str, how: str) -> str:
     """Return a program's path, or raise MissingProgramError with the installation hint `how`."""
     found = shutil.which(name, path=os.pathsep.join([os.environ["PATH"], *PLACES]))

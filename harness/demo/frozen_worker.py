@@ -25,7 +25,7 @@ from harness.cluster.processes import (
     run_benchmark,
     wait_until,
 )
-from harness.cluster.programs import find_program
+from harness.cluster.programs import find_program, suggest_package
 from harness.tools.docs import GUIDE, NAME, extract_blocks
 
 WAREHOUSE = """
@@ -66,7 +66,7 @@ async def freeze(application: str, directory: Path) -> str:
         (directory / "warehouse.py").write_text(WAREHOUSE)
         environment = {}
         if application == "lock":
-            line = [find_program("redis-server", "sudo apt-get install redis-server"), f"--port {redis_port}"]
+            line = [find_program("redis-server", suggest_package("redis-server")), f"--port {redis_port}"]
             redis = Process("redis", [*line, f"--bind {HOST}", "--save "], directory / "redis.log")
             stack.callback(redis.kill)
             redis.start()

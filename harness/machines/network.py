@@ -11,7 +11,7 @@ from itertools import count
 from pathlib import Path
 
 from harness.cluster.processes import Process, wait_until
-from harness.cluster.programs import find_program
+from harness.cluster.programs import find_program, suggest_package
 
 PACKAGES = {
     "unshare": "util-linux",
@@ -28,7 +28,7 @@ ZONE = "test"
 
 def find_tool(name: str) -> str:
     """Return the path of one of `PACKAGES`, or raise MissingProgramError."""
-    return find_program(name, f"sudo apt-get install {PACKAGES[name]}")
+    return find_program(name, suggest_package(PACKAGES[name]))
 
 
 def run(*command: str, text: str = "") -> str:

@@ -21,7 +21,7 @@ from callboard.core.state.snapshot import decode_state
 from harness.cluster.certificates import CertificateAuthority
 from harness.cluster.postgres import PostgresServer
 from harness.cluster.processes import REPOSITORY, PortLease, Process, kill_all, wait_until
-from harness.cluster.programs import find_program
+from harness.cluster.programs import find_program, suggest_package
 
 DEPLOY = REPOSITORY / "impl" / "deploy"
 KUBERNETES = DEPLOY / "kubernetes"
@@ -30,7 +30,7 @@ RULES = DEPLOY / "prometheus-rules.yml"
 
 @pytest.mark.slow
 def test_systemd_accepts_the_units(tmp_path: Path) -> None:
-    analyze = find_program("systemd-analyze", "sudo apt-get install systemd")
+    analyze = find_program("systemd-analyze", suggest_package("systemd"))
     for unit in (DEPLOY / "systemd").glob("*.service"):
         text = re.sub(r"(?<=ExecStart=)\S+", sys.executable, unit.read_text())
         (tmp_path / unit.name.replace("@", "@shop")).write_text(text)

@@ -9,7 +9,7 @@ from typing import Any
 from playwright.async_api import Page, async_playwright
 
 from harness.cluster.processes import DEADLINE_S
-from harness.cluster.programs import find_program
+from harness.cluster.programs import find_program, suggest_package
 
 PHONE = {"viewport": {"width": 360, "height": 740}, "is_mobile": True, "has_touch": True}
 READABILITY_SCRIPT = """() => {
@@ -50,7 +50,7 @@ READABILITY_SCRIPT = """() => {
 @asynccontextmanager
 async def open_page(address: str, **options: Any) -> AsyncIterator[Page]:
     """Open a page, and fail on exit if a script reported an error. `options` go to Playwright's `new_context`."""
-    chromium = find_program("chromium", "sudo apt-get install chromium")
+    chromium = find_program("chromium", suggest_package("chromium"))
     async with async_playwright() as playwright:
         browser = await playwright.chromium.launch(executable_path=chromium, args=["--no-sandbox"])
         try:

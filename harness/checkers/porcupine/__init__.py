@@ -19,7 +19,7 @@ KINDS = {"membership_linearizable": "members", "linearizability_mark": "mark", "
 
 def find_binary() -> str:
     """Return the path of the built program. Raises MissingProgramError."""
-    return find_program("porcupine-recheck", "install Go 1.22 or newer, and run `harness/setup.sh faults`")
+    return find_program("porcupine-recheck", "run `harness/setup.sh faults`")
 
 
 def recheck(

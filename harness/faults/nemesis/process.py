@@ -19,7 +19,7 @@ from callboard.protos.generated import admin_pb2
 from callboard.transport import StatusError
 from harness.cluster.hosts import HostProcess, store_locked
 from harness.cluster.processes import Process, ServerProcess, kill_all, wait_until
-from harness.cluster.programs import MissingProgramError
+from harness.cluster.programs import MissingProgramError, suggest_package
 from harness.faults.nemesis.registry import Course, Nemesis, NoEffectError, Number
 from harness.faults.samples import ACTOR_TYPE, SAMPLED_IDS
 from harness.faults.schedules import FaultSpec, Schedule
@@ -233,7 +233,7 @@ def find_libfaketime() -> Path:
     for place in places:
         if place and Path(place).exists():
             return Path(place)
-    raise MissingProgramError(f"no libfaketime: sudo apt-get install libfaketime, or set {NAMED} to its path")
+    raise MissingProgramError(f"no libfaketime: {suggest_package('libfaketime')}, or set {NAMED} to its path")
 
 
 def measure_ppm(host: HostProcess) -> int | None:

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from harness.cluster.processes import ENVIRONMENT
+from harness.cluster.programs import suggest_package
 
 TESTS = """
 from harness.cluster.programs import find_program
@@ -22,6 +23,13 @@ def test_without_it_where_ci_is_set(monkeypatch):
 def test_with_it():
     find_program("sh", "")
 """
+
+
+def test_apt_get_is_suggested_only_where_it_exists(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PATH", str(tmp_path))
+    assert suggest_package("lift") == "install your system's equivalent of the Debian package lift"
+    (tmp_path / "apt-get").touch(0o755)
+    assert suggest_package("lift") == "sudo apt-get install lift"
 
 
 @pytest.mark.slow
