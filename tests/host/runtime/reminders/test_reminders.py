@@ -556,6 +556,24 @@ async def test_store_outage_delays_reminders_and_is_logged_once(
     ]
 
 
+async def test_reminders_wait_silently_while_their_type_has_no_handler(
+    hosts: Hosts, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    first = hosts.add()
+    await first.actor(Sleeper).remind("r", 1000)
+    await first.runtime.close()
+    with monkeypatch.context() as release:
+        release.delattr(Sleeper, "on_reminder")
+        second = hosts.add()
+        await advance(600_000)
+        await second.runtime.close()
+    assert await hosts.list_stored_names() == ["r"]
+    assert caplog.messages == []
+    hosts.add()
+    await advance(1000)
+    assert Sleeper.woken == [("a", "r", b"")]
+
+
 async def test_invalid_reminders_are_reported(hosts: Hosts) -> None:
     host = hosts.add()
     with pytest.raises(ActorFailedError, match="TypeError: actor type Deaf has no on_reminder"):
