@@ -6,13 +6,14 @@ import asyncio
 
 from callboard.consensus.pysyncobj_engine.options import CoreSettings
 from callboard.protos.generated import admin_pb2
-from harness.simulation.embedded import EmbeddedGroup
-from harness.simulation.logs import capture_logs
-from harness.simulation.operators import ask
-from harness.simulation.perturbations import PerturbedLoop
+from harness.simulation.environment.embedded import EmbeddedGroup
+from harness.simulation.environment.logs import capture_logs
+from harness.simulation.environment.perturbations import PerturbedLoop
+from harness.simulation.environment.replicas import PORT
+from harness.simulation.environment.world import World
 from harness.simulation.plan import Plan
-from harness.simulation.replicas import PORT
-from harness.simulation.world import World
+from harness.simulation.workloads.operators import ask
+from harness.simulation.workloads.standard import StandardWorld
 
 
 async def list_members(world: World, replica: str) -> list[str]:
@@ -57,7 +58,7 @@ async def read_after_restart(world: World) -> list[str]:
 
 def test_restarted_follower_ignores_old_replies() -> None:
     async def run() -> list[str]:
-        world = World(Plan(1, embedded=CoreSettings()))
+        world = StandardWorld(Plan(1, embedded=CoreSettings()))
         try:
             return await read_after_restart(world)
         finally:

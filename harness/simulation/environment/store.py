@@ -1,0 +1,256 @@
+"""The simulated state store: a `MemoryStore` behind faulty connections.
+
+Once sent, an access is applied even if the host dies or times out. Accesses pass through the real stores' `Batcher`, so
+each fault hits a whole batch.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Callable, Coroutine
+from random import Random
+from typing import Any, TypeAlias, TypeVar, cast
+
+from attrs import define, field
+
+from callboard.core.state.slot_records import StoreOwnership
+from callboard.host import ActorKey, ActorQuery, Commit, MemoryStore, Stored
+from callboard.host.common.errors import StaleFenceError, StoreTakenError, StoreUnavailableError, VersionConflictError
+from callboard.host.stores.base import Reminder, ReminderQuery
+from callboard.host.stores.batching import Batcher, RolledBackError
+from callboard.testing.virtual_time import call_outside
+from harness.checkers.history import Recorder
+from harness.simulation.environment.hosts import HostProcess
+from harness.simulation.environment.perturbations import Perturbation
+from harness.simulation.goals import Goal
+
+Result = TypeVar("Result")
+Work: TypeAlias = Callable[[], Coroutine[Any, Any, Result]]
+"""Starts a store access."""
+
+LATENCY_MS = (0.1, 1.5)
+TIMEOUT_MS = 1_000
+"""Default store timeout."""
+CONNECTIONS = 4
+"""Fewer than a real pool has, so that the few callers of a simulation fill batches."""
+LATE_SHARE = 0.05
+"""Probability of a very late access or response, relative to `cancel_percent`."""
+
+
+class SharedStore(MemoryStore):
+    """The store shared by all hosts, with bookkeeping for the checkers."""
+
+    def __init__(self, store_id: str) -> None:
+        super().__init__()
+        self.store_id = store_id
+        self.in_doubt: set[ActorKey] = set()
+        """Actors that have ever had a save with an unknown outcome."""
+        self.conflicts: list[ActorKey] = []
+        """Actors with a version conflict that no unknown outcome explains."""
+        self.seen: dict[str, ActorKey] = {}
+        """The tickets that callers have seen, each with its actor."""
+        self.seen_too_soon: list[tuple[str, ActorKey]] = []
+        """Tickets that a caller saw before they were stored."""
+        self.not_rolled_back: list[str] = []
+        """Actors in which a turn saw the change of a turn that had raised."""
+
+    def has(self, key: ActorKey, ticket: str) -> bool:
+        """Return whether the stored state of an actor has a ticket."""
+        return ticket.encode() in (self._values.get(key, Stored(None, 0)).value or b"")
+
+    def list_of(self, namespace: str, actor_id: str) -> list[int]:
+        """Return the entries that a `Ledger` has stored."""
+        stored = self._values.get(ActorKey(namespace, "Ledger", actor_id), Stored(None, 0))
+        values: list[int] = json.loads(stored.value or b"[]")
+        return values
+
+    def reminders(self) -> list[Reminder]:
+        """Return all stored reminders."""
+        return [reminder for of_actor in self._reminders.values() for reminder in of_actor.values()]
+
+
+@define
+class StoreFaults:
+    """The active faults between a host and the store, and a count of their effects."""
+
+    timeout_ms: int = TIMEOUT_MS
+    latency_ms: int = 0
+    """Added in each direction. Unlike the random `slow_ms`, it does not extend the timeout."""
+    slow_ms: int = 0
+    away: bool = False
+    """Drop all accesses."""
+    rejects: bool = False
+    """Fail all accesses, as if the disk were full."""
+    loses_replies_percent: int = 0
+    effects: int = 0
+
+
+@define(eq=False)
+class StoreClient:
+    """The `StateStore` of one host process."""
+
+    store: SharedStore
+    process: HostProcess
+    random: Random
+    recorder: Recorder
+    faults: StoreFaults
+    reachable: Callable[[], bool]
+    """Whether the network lets the host reach the store."""
+    _loop: asyncio.AbstractEventLoop = field(init=False, factory=asyncio.get_running_loop)
+    _batcher: Batcher[Callable[[], object]] = field(init=False)
+
+    def __attrs_post_init__(self) -> None:
+        self._batcher = Batcher(
+            self.store.store_id, self._send, connections=CONNECTIONS, timeout_ms=self.faults.timeout_ms
+        )
+
+    async def _access(self, work: Work[Result], key: ActorKey | None, fence: int) -> Result:
+        """Like the real stores, batch the accesses to single actors, and send the others alone."""
+        incarnation = self.process.incarnation
+
+        def apply() -> object:
+            outcome = _run_to_completion(work())
+            if key is not None and fence:
+                self._note(key, fence, incarnation, outcome)
+            return outcome
+
+        reply = self._send_alone(apply) if key is None else self._batcher.submit(apply)
+        return cast("Result", await self.process.world.perturbations.maybe_delay(Perturbation.STORE, reply))
+
+    async def _send_alone(self, apply: Callable[[], object]) -> object:
+        try:
+            (outcome,) = await self._send([apply])
+        except RolledBackError as error:
+            outcome = error.outcome
+        if isinstance(outcome, Exception):
+            raise outcome
+        return outcome
+
+    async def _send(self, batch: list[Callable[[], object]]) -> list[object]:
+        reply: asyncio.Future[list[object]] = self._loop.create_future()
+        call_outside(self._loop.call_later, self._delay_s(reply), self._arrive, batch, reply)
+        try:
+            async with asyncio.timeout(self.faults.timeout_ms / 1000 + self.faults.slow_ms / 500):
+                return await reply
+        except TimeoutError:
+            raise StoreUnavailableError("the store does not answer") from None
+
+    def _delay_s(self, reply: asyncio.Future[Any]) -> float:
+        perturbations = self.process.world.perturbations
+        if perturbations.roll(LATE_SHARE * perturbations.cancel_percent):
+            reply.add_done_callback(
+                lambda _: perturbations.count(Perturbation.LATE_ACCESS, had_effect=reply.cancelled())
+            )
+            return self.random.random() * 2 * TIMEOUT_MS / 1000
+        if self.faults.slow_ms or self.faults.latency_ms:
+            self.faults.effects += 1
+        latency_ms = self.random.uniform(*LATENCY_MS) + self.faults.latency_ms
+        return (latency_ms + self.random.random() * self.faults.slow_ms) / 1000
+
+    def _arrive(self, batch: list[Callable[[], object]], reply: asyncio.Future[list[object]]) -> None:
+        faults = self.faults
+        if faults.away or not self.reachable():
+            faults.effects += 1
+            return
+        outcome: Any
+        if faults.rejects:
+            faults.effects += 1
+            outcome = RolledBackError(StoreUnavailableError("the disk of the store is full"))
+        else:
+            # In any order: in PostgreSQL, an access to a locked row is overtaken by the rest of its batch.
+            applied = {apply: apply() for apply in self.random.sample(batch, len(batch))}
+            outcome = [applied[apply] for apply in batch]
+        if faults.loses_replies_percent and self.random.randrange(100) < faults.loses_replies_percent:
+            faults.effects += 1
+            return
+        self._loop.call_later(self._delay_s(reply), _reply, reply, outcome)
+
+    def _note(self, key: ActorKey, fence: int, incarnation: int, outcome: object) -> None:
+        stale = isinstance(outcome, StaleFenceError) and not isinstance(outcome, StoreTakenError)
+        if stale or not isinstance(outcome, Exception):
+            world, actor = self.process.world, f"{key.actor_type}/{key.actor_id}"
+            if stale:
+                world.record_goal(Goal.STALE_FENCE)
+            elif world.store_lost:
+                world.report_violation(
+                    "StoreHasOneCluster", f"{self.process.name} uses {actor}, which another cluster has taken"
+                )
+            who = {"host": self.process.name, "incarnation": incarnation}
+            self.recorder.note("store", actor=actor, fence=fence, accepted=not stale, **who)
+
+    async def open(self) -> str:
+        """See `StateStore`."""
+        return await self._access(self.store.open, None, 0)
+
+    async def get_ownership(self, namespace: str) -> StoreOwnership:
+        """See `StateStore`."""
+        return await self._access(lambda: self.store.get_ownership(namespace), None, 0)
+
+    async def set_ownership(self, namespace: str, ownership: StoreOwnership, *, replaces: str) -> bool:
+        """See `StateStore`."""
+        return await self._access(lambda: self.store.set_ownership(namespace, ownership, replaces=replaces), None, 0)
+
+    async def load(self, key: ActorKey, fence: int) -> Stored:
+        """See `StateStore`."""
+        return await self._access(lambda: self.store.load(key, fence), key, fence)
+
+    async def commit(self, commit: Commit) -> int:
+        """See `StateStore`."""
+        key, fence = commit.key, commit.fence
+        try:
+            return await self._access(lambda: self.store.commit(commit), key, fence)
+        except VersionConflictError:
+            if fence and key not in self.store.in_doubt:
+                self.store.conflicts.append(key)
+            raise
+        except BaseException:
+            self.store.in_doubt.add(key)
+            raise
+
+    async def list_actors(self, query: ActorQuery) -> tuple[str, ...]:
+        """See `StateStore`."""
+        return await self._access(lambda: self.store.list_actors(query), None, 0)
+
+    async def save_reminder(self, reminder: Reminder, *, fence: int, replaces: str | None = None) -> bool:
+        """See `StateStore`."""
+        return await self._access(
+            lambda: self.store.save_reminder(reminder, fence=fence, replaces=replaces), reminder.key, fence
+        )
+
+    async def load_reminder(self, key: ActorKey, name: str, *, fence: int) -> Reminder | None:
+        """See `StateStore`."""
+        return await self._access(lambda: self.store.load_reminder(key, name, fence=fence), key, fence)
+
+    async def delete_reminder(self, key: ActorKey, name: str, *, fence: int, token: str | None = None) -> bool:
+        """See `StateStore`."""
+        return await self._access(lambda: self.store.delete_reminder(key, name, fence=fence, token=token), key, fence)
+
+    async def list_reminders(self, query: ReminderQuery) -> tuple[Reminder, ...]:
+        """See `StateStore`."""
+        return await self._access(lambda: self.store.list_reminders(query), None, 0)
+
+    async def close(self) -> None:
+        """See `StateStore`."""
+        await self._batcher.abort()
+
+
+def _run_to_completion(work: Coroutine[Any, Any, Result]) -> Result | Exception:
+    """Run a `MemoryStore` coroutine, which never suspends, and return its result or exception."""
+    try:
+        work.send(None)
+    except StopIteration as end:
+        result: Result = end.value
+        return result
+    except Exception as error:  # noqa: BLE001 - forwarded to the host
+        return error
+    raise AssertionError("an access to MemoryStore waits")
+
+
+def _reply(reply: asyncio.Future[Any], outcome: object) -> None:
+    if reply.done():
+        return
+    if isinstance(outcome, Exception):
+        reply.set_exception(outcome)
+    else:
+        reply.set_result(outcome)
