@@ -79,7 +79,8 @@ async def measure(cores: float, seconds: int, report: Callable[[str], None], dir
             process.start()
             stack.callback(process.kill)
         router = await stack.enter_async_context(Router(cluster=cluster.addresses[0]))
-        await wait_until(lambda: router.view is not None and len(router.view.hosts) == 2, what="both hosts have joined")
+        watch = router._watch  # noqa: SLF001
+        await wait_until(lambda: watch.view is not None and len(watch.view.hosts) == 2, what="both hosts have joined")
         request = admin_pb2.ConfigureNamespaceRequest(namespace="default", balance="cpu")
         await (await cluster.leader()).call_admin("ConfigureNamespace", request.SerializeToString())
         owners = ((str(number), router.client.owner("Worker", str(number))) for number in count())

@@ -87,12 +87,16 @@ async def measure(directory: Path, seconds: float) -> tuple[Table, Table]:
                 listen=f"{HOST}:{lease.ports[0]}", cluster=addresses, actors=[Echo], name="here", namespace=NAMESPACE,
                 store=SqliteStore(directory / "state.db"),
             ) as host:  # fmt: skip
-                await wait_until(lambda: host.view is not None and len(host.view.hosts) == 2, what="two hosts")
-                incarnation, lookups = host.incarnation, [("host", measure_lookups(host.client, seconds / 4))]
+                membership = host._membership  # noqa: SLF001
+                await wait_until(
+                    lambda: membership.view is not None and len(membership.view.hosts) == 2, what="two hosts"
+                )
+                incarnation = membership.incarnation
+                lookups = [("host", measure_lookups(host.client, seconds / 4))]
                 for where, name in (("in one process", "here"), ("between processes", "other")):
                     actors = [host.client.actor(Echo, each) for each in served_by(host.client, name)[:CALLERS]]
                     calls.append((where, *await measure_calls(actors, seconds)))
-                if host.incarnation != incarnation:
+                if membership.incarnation != incarnation:
                     raise ProcessError("the machine is too busy: this host was removed, and the actors moved")
                 async with Router(cluster=addresses, namespace=NAMESPACE) as router:
                     await router.ready()

@@ -94,7 +94,7 @@ class Counter(Actor):
                 kind="turn",
                 actor=self.context.actor_id,
                 host=Counter.host.name,
-                incarnation=Counter.host.runner.protocol.incarnation,
+                incarnation=Counter.host._membership.runner.protocol.incarnation,  # noqa: SLF001
                 fence=self.context.fence,
                 begun_ns=begun_ns,
                 ended_ns=ended_ns,

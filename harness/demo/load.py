@@ -122,14 +122,14 @@ class LoadTest(ABC):
 
     def view(self) -> TableView:
         """Return the router's placement table."""
-        assert self.router.view is not None
-        return self.router.view
+        assert self.router._watch.view is not None  # noqa: SLF001
+        return self.router._watch.view  # noqa: SLF001
 
     async def wait_for_members(self, *names: str, others: Collection[str] = ()) -> None:
         """Wait until the placement table lists exactly `names`, ignoring `others`."""
 
         async def joined() -> bool:
-            view = self.router.view
+            view = self.router._watch.view  # noqa: SLF001
             return view is not None and {entry.name for entry in view.hosts.values()}.difference(others) == set(names)
 
         await wait_until(joined, what=f"members {', '.join(names)}")
@@ -235,7 +235,7 @@ async def verify(test: LoadTest, *, zombie: bool = True) -> dict[str, int]:
     if test.long_turns:
         stats["long turns during the deploy"] = len(test.long_turns)
         stats["long turns cancelled or failed"] = sum(map(bool, test.long_turns))
-    return {**stats, "calls retried by the client": test.router.client.stats.retried}
+    return {**stats, "calls retried by the client": test.router._invoker.stats.retried}  # noqa: SLF001
 
 
 def check_results(

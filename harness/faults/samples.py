@@ -29,7 +29,7 @@ def sample_view(view: TableView) -> dict[str, Any]:
 
 def sample_client(client: Client) -> dict[str, Any]:
     """Return the version and the owners by which a client routes now, as fields of a placement note."""
-    view, owners = client.tables.view, (client.owner(ACTOR_TYPE, each) for each in SAMPLED_IDS)
+    view, owners = client._invoker.tables.view, (client.owner(ACTOR_TYPE, each) for each in SAMPLED_IDS)  # noqa: SLF001
     return {
         "version": view.version if view else 0,
         "owners": digest_owners(each.name if each else None for each in owners),

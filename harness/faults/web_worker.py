@@ -55,7 +55,7 @@ async def call(request: Request) -> Response:
 async def block(request: Request) -> Response:
     """Block the event loop, then respond with the host's name, incarnation and remaining lease."""
     time.sleep(await request.json())  # noqa: ASYNC251
-    return JSONResponse([Journal.host.name, Journal.host.incarnation, Journal.host.runtime.grants.lease_remaining_ms()])
+    return JSONResponse([Journal.host.name, Journal.host.incarnation, Journal.host.lease_remaining_ms()])
 
 
 routes = [Route(f"/{each.__name__}", each, methods=["POST"]) for each in (call, block)]

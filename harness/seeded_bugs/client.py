@@ -10,7 +10,7 @@ from attrs import evolve
 from callboard.core.hosts.replicas import ReplicaAddresses
 from callboard.core.hosts.tables import TableDelta, patch
 from callboard.core.state.table_view import empty_view
-from callboard.host.client.client import Client
+from callboard.host.client.invoker import Invoker
 from callboard.host.common.errors import NotServedError, OutcomeUnknownError
 from callboard.host.common.invocation import Invocation
 from callboard.host.membership import Membership
@@ -26,27 +26,27 @@ bug = Registrar(BUGS)
 @bug("DefiniteOrUnknown")
 def unknown_outcomes_retried(patched: pytest.MonkeyPatch) -> None:
     """A client retries a call that may have run."""
-    original = Client._attempt
+    original = Invoker._attempt
 
-    async def attempt(self: Client, owner: Any, call: Invocation) -> bytes:
+    async def attempt(self: Invoker, owner: Any, call: Invocation) -> bytes:
         try:
             return await original(self, owner, call)
         except OutcomeUnknownError as error:
             raise NotServedError(str(error)) from None
 
-    patched.setattr(Client, "_attempt", attempt)
+    patched.setattr(Invoker, "_attempt", attempt)
 
 
 @bug(needs=Scope.CLUSTER)
 def retries_do_not_back_off(patched: pytest.MonkeyPatch) -> None:
     """A client retries every 20 ms without backoff, which shows only in the number of retries."""
-    original = Client.__init__
+    original = Invoker.__init__
 
-    def init(self: Client, *arguments: Any, **named: Any) -> None:
+    def init(self: Invoker, *arguments: Any, **named: Any) -> None:
         original(self, *arguments, **named)
         self.settings = evolve(self.settings, pause_max_ms=self.settings.pause_ms)
 
-    patched.setattr(Client, "__init__", init)
+    patched.setattr(Invoker, "__init__", init)
 
 
 @bug("Convergence", origin="callboard: a web worker rejected half of its users", needs=Scope.CLUSTER)

@@ -273,6 +273,6 @@ async def test_call_needs_client_certificate(tmp_path: Path) -> None:
         assert await call(ca, OperatorIdentity("ada"), "--namespace=shop") == 2
         assert await call(ca, ClientIdentity("other", "ada"), "--namespace=shop") == 2
         assert await call(CertificateAuthority(), ClientIdentity("shop", "ada"), "--timeout=500ms") != 0
-        assert host.runtime.stats.turns == 0
+        assert host._runtime.stats.turns == 0
         assert await call(ca, ClientIdentity("shop", "ada"), "--timeout=1m") == 0
     assert "needs all of" in await fail("call", "T", "a", "add", f"--tls-ca-file={tls.ca}", code=2)

@@ -245,7 +245,7 @@ def test_new_host_does_not_wait_for_previous_lease(tmp_path: Path) -> None:
 
 
 def has_ended(host: Host, streams: int) -> bool:
-    return host.runner.connection.streams_ended == streams
+    return host._membership.runner.connection.streams_ended == streams
 
 
 async def test_a_dead_host_is_deregistered_after_many_reconnects() -> None:

@@ -53,13 +53,18 @@ async def test_killed_host_fails_over_before_lease_expiry(tmp_path: Path, *, com
         async with make_host(replica, "stays", Counter, Echo, store=store, namespace=NAMESPACE) as other:
             try:
                 victim.start()
-                await until(lambda: len(other.view.hosts if other.view else ()) == 2, "both are members")
+                await until(
+                    lambda: len(other._membership.view.hosts if other._membership.view else ()) == 2, "both are members"
+                )
                 owners = ((each, other.client.owner("Echo", each)) for each in map(str, range(99)))
                 actor_id = next(each for each, owner in owners if owner is not None and owner.name == "dies")
                 actor = other.client.actor(Echo, actor_id)
                 await actor.echo("before")
                 os.kill(child(child(victim.pid)) if command_survives else child(victim.pid), signal.SIGKILL)
-                await until(lambda: len(other.view.hosts if other.view else ()) == 1, "the dead host is removed")
+                await until(
+                    lambda: len(other._membership.view.hosts if other._membership.view else ()) == 1,
+                    "the dead host is removed",
+                )
                 assert await actor.echo("after") == "after"
                 assert not replica.state.host_namespaces[NAMESPACE].tombstones
                 ended = await (victim.stop() if command_survives else victim.wait_exit())

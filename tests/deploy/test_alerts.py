@@ -310,7 +310,7 @@ async def test_unowned_slots_are_reported_if_last_host_is_cordoned(stays: str) -
             "Lamp"
         ]
         assert "no owner now" in " ".join((await callboard(replica, "doctor")).stdout.split())
-        assert "cordoned or draining" in hosts[stays].client._explain_missing_owner("Lamp")
+        assert "cordoned or draining" in hosts[stays].client._invoker._explain_missing_owner("Lamp")
 
 
 @pytest.mark.slow

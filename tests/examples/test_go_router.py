@@ -61,7 +61,7 @@ class Caller:
 
         async def is_settled() -> bool:
             replies = [await self.add(each) for each in ACTORS]
-            view = reference.view
+            view = reference._watch.view
             if view is None or len(view.hosts) != hosts:
                 return False
             owners = [reference.client.owner("Counter", each) for each in ACTORS]
@@ -83,7 +83,7 @@ async def call_through_join_and_crash(binary: Path, directory: Path) -> None:
         stack.callback(kill_all, hosts)
         hosts[0].start()
         reference = await stack.enter_async_context(Router(cluster=addresses, namespace=NAMESPACE))
-        await wait_until(lambda: reference.view is not None, what="the namespace exists")
+        await wait_until(lambda: reference._watch.view is not None, what="the namespace exists")
 
         # The router dials the first address, so the crash breaks its watch.
         leader = await cluster.leader()

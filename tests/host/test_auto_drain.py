@@ -199,7 +199,9 @@ async def test_readmission_delay_grows_with_each_drain_despite_leader_changes(wi
             await cluster.advance(7000)
             assert not list_drained(cluster)
             assert cluster.hosts["host-1"]._health.explain_unready() is None
-            assert set(get_namespace(cluster).tables["Worker"].owners) == {cluster.hosts["host-2"].incarnation}
+            assert set(get_namespace(cluster).tables["Worker"].owners) == {
+                cluster.hosts["host-2"]._membership.incarnation
+            }
 
 
 async def test_disabling_auto_drain_readmits_faulty_host_but_still_reports_it(without_store: set[str]) -> None:
@@ -290,7 +292,7 @@ async def test_unresponsive_drained_host_is_not_renewed(monkeypatch: pytest.Monk
     """A host that is drained for late renewals and does not release its slots loses them when its lease expires."""
     async with ActorTestCluster([Worker], hosts=2) as cluster:
         name = cluster.owner(Worker, "a")
-        protocol, on_renewal = cluster.hosts[name].runner.protocol, LeaderProtocol._on_renewal
+        protocol, on_renewal = cluster.hosts[name]._membership.runner.protocol, LeaderProtocol._on_renewal
         version = get_namespace(cluster).version.wire
 
         def hide_release(leader: LeaderProtocol, stream_id: int, renewal: Renewal) -> None:
@@ -315,9 +317,11 @@ async def test_hosts_and_the_leader_probe_under_tls(tmp_path: Path) -> None:
         hosts = [make_host(replica, f"web/{n}", Worker, namespace=NAMESPACE, tls=tls, store=store) for n in (1, 2)]
         for host in hosts:
             await stack.enter_async_context(host)
-        await until(lambda: all(host.runner.protocol.health.reached for host in hosts), "the hosts reach each other")
+        await until(
+            lambda: all(host._membership.runner.protocol.health.reached for host in hosts), "the hosts reach each other"
+        )
         await hosts[0]._service.stop(0)
-        await until(lambda: hosts[0].runner.protocol.drained_for == "port", "the leader confirms the fault")
+        await until(lambda: hosts[0]._membership.runner.protocol.drained_for == "port", "the leader confirms the fault")
 
 
 @pytest.mark.catches("one_witness_drains_a_host")

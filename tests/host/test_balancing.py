@@ -275,7 +275,7 @@ async def test_cpu_time_is_charged_to_its_actor() -> None:
         await cluster.advance(2_000)  # the first window begins with a renewal
         await cluster.client.actor(Worker, "outer").delegate("inner")
         await cluster.advance(12_000)
-        (loads,) = cluster.hosts["host-1"].report_load().usage.cpu
+        (loads,) = cluster.hosts["host-1"]._report_load().usage.cpu
         by_slot = dict(zip(loads.slots, loads.loads, strict=True))
         shares = [by_slot[slot_of("Worker", each, SLOT_BITS)] / loads.total for each in ("outer", "inner")]
         assert shares == pytest.approx([0.25, 0.75], abs=0.03)

@@ -77,9 +77,9 @@ async def test_a_redirect_hint_expires(monkeypatch: pytest.MonkeyPatch) -> None:
             monkeypatch.undo()
             raise redirect
 
-        monkeypatch.setattr(web.pool, "send", redirect_once)
+        monkeypatch.setattr(web._invoker.pool, "send", redirect_once)
         assert await web.actor(Cart, "0").add() == 2
-        assert web.stats.healed == 1, "the client did not follow the hint exactly once"
+        assert web._invoker.stats.healed == 1, "the client did not follow the hint exactly once"
 
 
 async def test_foreign_replica_at_reused_address_is_rejected(caplog: pytest.LogCaptureFixture) -> None:
@@ -146,12 +146,12 @@ async def test_running_hosts_and_routers_follow_a_restore(take_store: bool) -> N
         center.kill("p1 p2 p3")
         restored = await center.start_cluster("p1 p2 p3", await_restore=True)
         await restored.admin.restorer.restore(encode_state(lost.state), 0, take_store=take_store)
-        while host.membership.cluster_id == lost.state.cluster_id:
+        while host._membership.cluster_id == lost.state.cluster_id:
             await step(1000)
-        assert len(host.runtime.table) == 0
+        assert len(host._runtime.table) == 0
         if not take_store:
             await assert_not_served(web)
-            assert "--take-store or run: callboard namespace take-store default" in host.runner.no_contact
+            assert "--take-store or run: callboard namespace take-store default" in host._membership.runner.no_contact
             await (await restored.wait_for_leader_epoch()).proposer.propose(TakeStore("default"))
         assert await add_to_all(web) == {2}
         assert await add_to_all(host.client) == {3}
@@ -174,8 +174,8 @@ async def test_stale_load_balancer_does_not_switch_cluster(given: str, is_copy: 
         for name in center.balancers:
             center.network.reset(name, "p")
         await asyncio.sleep(2)
-        assert "belongs to cluster" in host.runner.no_contact
-        assert host.membership.cluster_id == production.state.cluster_id
+        assert "belongs to cluster" in host._membership.runner.no_contact
+        assert host._membership.cluster_id == production.state.cluster_id
         center.balancers = dict.fromkeys(given.split(), cycle("p"))
         assert await add_to_all(web) == {2}
 
@@ -207,7 +207,7 @@ async def test_clients_with_one_replica_address_keep_working_after_cluster_resiz
         await (await former.wait_for_leader_epoch()).proposer.propose(end)
         await successor.admin.restorer.restore(encode_state(former.state), 0)
         await asyncio.sleep(10)
-        assert (await add_to_all(web), host.incarnation) == ({2}, 1)
+        assert (await add_to_all(web), host._membership.incarnation) == ({2}, 1)
 
 
 async def test_call_waiting_for_grant_is_rejected_when_host_changes_cluster() -> None:
@@ -221,7 +221,7 @@ async def test_call_waiting_for_grant_is_rejected_when_host_changes_cluster() ->
         await asyncio.sleep(10)
         waiting = asyncio.ensure_future(web.actor(Cart, "0", timeout_ms=30_000).add())
         await asyncio.sleep(1)
-        assert host.runtime.early.permits.held == 1
+        assert host._runtime.early.permits.held == 1
         restored = await center.start_cluster("p1 p2 p3", await_restore=True)
         await restored.admin.restorer.restore(encode_state(lost.state), 0, take_store=True)
         assert await center.processes["h1"].start(add_to_all(host.client)) == {2}
@@ -250,9 +250,9 @@ async def test_old_hosts_stop_before_store_takeover_completes() -> None:
         await epoch.proposer.propose(TakeStore("default"))
         new = await center.start_host("h2", "green", store)
         assert await center.processes["h2"].start(add_to_all(new.client)) == {2}
-        assert len(old.runtime.table) == 0, "the old host still has active actors, which could serve stale reads"
+        assert len(old._runtime.table) == 0, "the old host still has active actors, which could serve stale reads"
         await assert_not_served(web)
-        assert old.membership.get_contact()[1] == 0, "the old host still reports a lease, so /readyz would pass"
+        assert old._membership.get_contact()[1] == 0, "the old host still reports a lease, so /readyz would pass"
         await (await blue.wait_for_leader_epoch()).proposer.propose(TakeStore("default"))
         assert await add_to_all(web) == {3}
 

@@ -71,7 +71,7 @@ async def test_slow_store_does_not_make_joining_host_reconnect() -> None:
             return await super().set_ownership(namespace, ownership, replaces=replaces)
 
     async with ActorTestCluster([Cart], store=SlowStore()) as cluster:
-        assert cluster.hosts["host-1"].runner.connection.streams_ended == 0
+        assert cluster.hosts["host-1"]._membership.runner.connection.streams_ended == 0
 
 
 async def test_internal_error_stops_host_and_is_logged(
@@ -186,7 +186,7 @@ async def test_shutdown_during_rejoin_does_not_use_store() -> None:
         await asked.wait()
         store._ownerships["default"] = newest
         await host.leave()
-        assert host.runner.deregistration_confirmed
+        assert host._membership.runner.deregistration_confirmed
     assert store._ownerships == {"default": newest}
     assert hellos == [0, 7]
     assert deregistrations == {7}

@@ -65,7 +65,7 @@ async def run_in_fork(work: Callable[[], object]) -> int | None:
 
 @pytest.mark.slow
 async def test_forked_processes_and_pools_work_alongside_a_host(host: Host) -> None:
-    async with Router(cluster=",".join(host.runner.connection.replicas.addresses)) as router:
+    async with Router(cluster=",".join(host._membership.runner.connection.replicas.addresses)) as router:
         for number in range(10):
             assert await router.client.actor(Pooled, "a").heavy(-number) == number
             assert [await run_in_fork(int) for _ in range(2)] == [0, 0]
@@ -73,7 +73,7 @@ async def test_forked_processes_and_pools_work_alongside_a_host(host: Host) -> N
 
 @pytest.mark.slow
 async def test_using_callboard_after_fork_raises_clear_error(host: Host) -> None:
-    cluster = ",".join(host.runner.connection.replicas.addresses)
+    cluster = ",".join(host._membership.runner.connection.replicas.addresses)
 
     async def enter() -> None:
         async with Router(cluster=cluster):

@@ -105,7 +105,7 @@ async def test_waiting_calls_are_counted() -> None:
         works = [asyncio.ensure_future(order.work(100)) for _ in range(3)]  # take 300 ms
         await cluster.advance(50)
         (host,) = cluster.hosts.values()
-        stats = host.runtime.stats.types["Order"]
+        stats = host._runtime.stats.types["Order"]
         assert (stats.waiting, stats.active) == (2, 1)
         await cluster.advance(300)
         assert all(work.done() for work in works)
@@ -207,7 +207,7 @@ async def test_a_health_report_covers_about_a_minute_of_turns() -> None:
     for _ in range(3 * RECENT_MS // renewal_ms):
         await advance(renewal_ms)
         await host.actor(Cart).add(1)
-        host.report_load()
+        host._report_load()
     assert RECENT_MS - 2 * SAMPLE_MS <= host._health.report().turns * renewal_ms <= RECENT_MS
 
 

@@ -65,7 +65,7 @@ with ThreadPoolExecutor(8) as pool:
 del threading._register_atexit, Cart.on_deactivate
 import atexit
 own = host()
-atexit.register(lambda: print(own.runner.deregistration_confirmed))
+atexit.register(lambda: print(own._membership.runner.deregistration_confirmed))
 print(add(own.in_thread()))
 """,
         r"1\nTrue\nexit 0",
@@ -100,12 +100,12 @@ host(cluster="127.0.0.1:1").in_thread().start()
     "a host that can never join again ends the block": (
         """
 def fault():
-    del faulty.runtime.early.wake
+    del faulty._runtime.early.wake
     raise AttributeError
 
 faulty = host()
 with faulty.in_thread():
-    faulty.runtime.early.wake = fault  # at the next renewal of the lease
+    faulty._runtime.early.wake = fault  # at the next renewal of the lease
     threading.Event().wait()
 """,
         r".*sending SIGTERM to its process.*HostStoppedError: host .* has stopped.*exit 1",

@@ -54,10 +54,12 @@ async def call_all_actors(cluster: ActorTestCluster, host: Host) -> None:
 async def test_a_removed_host_rejoins(goes_out: Callable[[ActorTestCluster], Awaitable[None]]) -> None:
     async with ActorTestCluster([Cart], hosts=2) as cluster:
         host = cluster.hosts[REMOVED]
-        before = host.runner.protocol.incarnation
+        before = host._membership.runner.protocol.incarnation
         await goes_out(cluster)
         await call_all_actors(cluster, host)
-        await cluster.until(lambda: host.runner.protocol.incarnation > before, "the host has a new incarnation")
+        await cluster.until(
+            lambda: host._membership.runner.protocol.incarnation > before, "the host has a new incarnation"
+        )
         await cluster.until(cluster.settled)
         assert REMOVED in cluster.hosts
 
@@ -76,10 +78,14 @@ async def test_replaced_host_rejoins_when_name_is_free() -> None:
             system=cluster._make_system("twin"),
         )
         await cluster.run(twin.start(other.start()))
-        await cluster.until(lambda: host.runner.connection.over is not None, "the other process has the name")
+        await cluster.until(
+            lambda: host._membership.runner.connection.over is not None, "the other process has the name"
+        )
         await call_all_actors(cluster, host)
         await cluster.advance(60_000)
-        assert other.runner.connection.over is None, "the replaced host took its name back from a running host"
+        assert other._membership.runner.connection.over is None, (
+            "the replaced host took its name back from a running host"
+        )
         await call_all_actors(cluster, host)
         twin.kill()
         await cluster.until(cluster.settled, "the host has its name again")
@@ -102,8 +108,8 @@ async def test_host_waits_to_rejoin_each_time_its_name_is_taken() -> None:
             )
             await cluster.run(process.start(other.start()))
             await cluster.advance(10_000)
-            assert other.runner.connection.over is None
-            assert host.runner.connection.over is not None
+            assert other._membership.runner.connection.over is None
+            assert host._membership.runner.connection.over is not None
             process.kill()
             await cluster.until(cluster.settled, "the host has its name again")
 
@@ -115,13 +121,13 @@ async def test_permanently_rejected_host_stops_program(awaits: bool, caplog: pyt
         host, process = cluster.hosts[REMOVED], cluster.processes[REMOVED]
         waiting = process.start(host.stopped()) if awaits else None
         await cluster.advance(0)
-        host.runner.connection.policy = Policy.EVENTUAL
+        host._membership.runner.connection.policy = Policy.EVENTUAL
         await remove_host(cluster)
         if waiting is None:
             await cluster.until(lambda: REMOVED not in cluster.hosts, "the process ends")
             assert "this host can never rejoin; sending SIGTERM to its process" in caplog.text
         else:
-            assert "has policy eventual" in (await cluster.run(waiting)).reason
+            assert "has policy eventual" in await cluster.run(waiting)
             await call_all_actors(cluster, host)
             assert process.alive
 

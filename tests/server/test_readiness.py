@@ -85,7 +85,7 @@ async def test_a_host_is_ready_as_long_as_it_may_serve(policy: Policy, alone: in
             await callboard(replica, "namespace", "create", "default", f"--policy={policy.value}")
             host = make_host(replica, "h1", Cart, store=MemoryStore(), policy=policy, settings=settings)
             await hosts.enter_async_context(host)
-            await until(lambda: host.membership.get_contact()[1] != 0, "the host has its lease, or needs none")
+            await until(lambda: host._membership.get_contact()[1] != 0, "the host has its lease, or needs none")
             assert await probe_readiness() == 200
-        await until(lambda: not any(host.membership.get_contact()), "the host has neither a replica nor a lease")
+        await until(lambda: not any(host._membership.get_contact()), "the host has neither a replica nor a lease")
         assert await probe_readiness() == alone

@@ -126,19 +126,25 @@ async def test_hosts_and_their_clients_use_renewed_certificates(tmp_path: Path) 
     async with run_replica(evolve(memory_settings(), tls=write(former, "r1"))) as replica:
         one, two = start("h1", write(former, "h1")), start("h2", write(former, "h2"))
         async with one, two:
-            await until(lambda: one.view is not None and len(one.view.hosts) == 2, "both hosts are in the table")
+            await until(
+                lambda: one._membership.view is not None and len(one._membership.view.hosts) == 2,
+                "both hosts are in the table",
+            )
             await call_from_all([one, two])
-            streams = [host.runner.connection.streams_ended for host in (one, two)]
+            streams = [host._membership.runner.connection.streams_ended for host in (one, two)]
             for name in ("r1", "h1", "h2"):
                 write(newer, name)
             async with start("h3", write(newer, "h3")) as three:
                 all_hosts = [one, two, three]
                 await until(
-                    lambda: all(host.view is not None and len(host.view.hosts) == 3 for host in all_hosts),
+                    lambda: all(
+                        host._membership.view is not None and len(host._membership.view.hosts) == 3
+                        for host in all_hosts
+                    ),
                     "a host of the new authority is in every table",
                 )
                 await call_from_all(all_hosts)
-                after = [host.runner.connection.streams_ended for host in (one, two)]
+                after = [host._membership.runner.connection.streams_ended for host in (one, two)]
                 assert after == streams, "the rotation closed an existing stream"
 
 

@@ -57,7 +57,7 @@ async def test_followers_reconnect_to_a_replaced_leader(address: str, interim_le
 
         await cluster.advance(1500)
         for name in relayed:
-            _, lease_ms = cluster.hosts[name].membership.get_contact()
+            _, lease_ms = cluster.hosts[name]._membership.get_contact()
             assert (lease_ms or 0) > 4000, f"the lease of {name} was not renewed"
         for _ in range(100):
             await cluster.advance(100)

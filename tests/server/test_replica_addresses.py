@@ -71,7 +71,7 @@ async def test_hosts_behind_load_balancer_survive_replica_failure(fault: str, mo
         store, names = MemoryStore(), [f"h{number}" for number in range(9)]
         for name, replica in product(names, ["p1", "p2", "p3"]):
             center.network.cut(name, replica)
-        hosts = [(await center.start_host(name, "lb", store)).runner for name in names]
+        hosts = [(await center.start_host(name, "lb", store))._membership.runner for name in names]
         await asyncio.sleep(5)
         if fault == "crash":
             center.kill("p3")
@@ -92,7 +92,7 @@ async def test_address_is_learned_once_reachable() -> None:
     async with open_datacenter() as center:
         await center.start_cluster("p1 p2 p3")
         center.network.cut("h1", "p3")
-        replicas = (await center.start_host("h1", "p1", MemoryStore())).runner.connection.replicas
+        replicas = (await center.start_host("h1", "p1", MemoryStore()))._membership.runner.connection.replicas
         await asyncio.sleep(20)
         assert set(replicas.addresses) == {"p1:50005", "p2:50005"}
         center.network.heal("h1", "p3")
@@ -109,12 +109,12 @@ async def test_clients_survive_loss_of_only_configured_replica(seed: str, monkey
         router = Router(cluster=cluster._cluster, namespace=NAMESPACE, system=cluster._make_system("outside"))
         await cluster.run(stack.enter_async_context(router))
         await cluster.advance(5000)
-        incarnation = host.incarnation
+        incarnation = host._membership.incarnation
         await cluster.kill(seed)
         await cluster.advance(20_000)
-        assert (host.incarnation, host.membership.get_contact()[0]) == (incarnation, True)
-        assert router.watched is not None
-        assert router.watched.replica in set(ADDRESSES) - {cluster._cluster}
+        assert (host._membership.incarnation, host._membership.get_contact()[0]) == (incarnation, True)
+        assert router._watch.watched is not None
+        assert router._watch.watched.replica in set(ADDRESSES) - {cluster._cluster}
         await cluster.run(stack.aclose())
 
 
@@ -125,7 +125,7 @@ async def test_complete_address_list_is_not_extended(monkeypatch: pytest.MonkeyP
         monkeypatch.setattr(ActorTestCluster, "_cluster", ",".join(given))
         await cluster.add_host("late")
         await cluster.advance(5000)
-        assert cluster.hosts["late"].runner.connection.replicas.addresses == given
+        assert cluster.hosts["late"]._membership.runner.connection.replicas.addresses == given
 
 
 async def test_loopback_host_is_rejected() -> None:

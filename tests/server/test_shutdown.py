@@ -32,7 +32,7 @@ async def test_shutdown_closes_streams_with_unavailable() -> None:
             request = host_pb2.WatchRequest(namespace="carts", protocol_version=2)
             watch = await open_stream(channel, "/callboard.host.v1.Placement/Watch", request.SerializeToString())
             assert await watch.read()
-            await until(lambda: router.watched is not None, "the router watches")
+            await until(lambda: router._watch.watched is not None, "the router watches")
             async with asyncio.timeout(DEADLINE_S):
                 await replica.stop()
                 assert await read_status(watch) == Status(Code.UNAVAILABLE, "this replica is shutting down")

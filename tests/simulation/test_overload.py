@@ -42,7 +42,7 @@ async def test_flood_of_calls_does_not_starve_other_callers(flood: CallerClass) 
         calls = await call_mix(cluster.client, Random(1), 40, (*mix, flood))
         for task in busy:
             task.cancel()
-        assert all("lease" not in host.runtime.stats.deactivations for host in cluster.hosts.values())
+        assert all("lease" not in host._runtime.stats.deactivations for host in cluster.hosts.values())
     share, name = find_worst_class(call for call in calls if call.caller is not flood)
     assert share >= 0.95, name
     assert 0 < find_worst_class(call for call in calls if call.caller is flood)[0] < 0.6

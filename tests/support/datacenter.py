@@ -92,5 +92,5 @@ async def open_datacenter(policy: Policy = Policy.EXCLUSIVE) -> AsyncIterator[Da
         yield center
     finally:
         for client in center.clients:
-            await client.close()
+            await client._invoker.close()
         center.kill(" ".join(center.processes))

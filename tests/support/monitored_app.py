@@ -84,13 +84,13 @@ async def fail_in_host_driver() -> None:
     """Print the secret with which a host identifies itself, and break the host."""
 
     def fail_once(*_: object) -> None:
-        del host.runtime.early.wake
+        del host._runtime.early.wake
         raise_bug()
 
     with suppress(HostStoppedError):
         async with make_host("host") as host:
-            print(f"secret={host.membership.protocol.record.process}")
-            host.runtime.early.wake = fail_once  # type: ignore[method-assign]  # at the next renewal of the lease
+            print(f"secret={host._membership.protocol.record.process}")
+            host._runtime.early.wake = fail_once  # type: ignore[method-assign]  # at the next renewal of the lease
             await host.serve_until_signal()
 
 

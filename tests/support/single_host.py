@@ -86,12 +86,12 @@ class SingleHost(Host):
         """The time from which the lease counts."""
         self.calls: list[asyncio.Task[Any]] = []
         record = HostRecord("me", "me:1", tuple(sorted(self._kinds)), "p")
-        self.membership._runner = runner = SingleHostRunner(
+        self._membership._runner = runner = SingleHostRunner(
             cluster=self._cluster,
             namespace=NAMESPACE,
             policy=Policy.EXCLUSIVE,
             record=record,
-            apply_effect=self.apply_effect,
+            apply_effect=self._apply_effect,
             system=system,
         )
         runner.host = self
@@ -103,7 +103,7 @@ class SingleHost(Host):
 
     def dispatch(self, event: HostEvent) -> None:
         """Pass an event to the protocol, and apply the effects."""
-        self.runner.handle(event)
+        self._membership.runner.handle(event)
 
     def give(self, *, granted: bool = True) -> None:
         """Make this host the owner of every slot, and grant them."""
@@ -132,11 +132,11 @@ class SingleHost(Host):
         hosts = {number: HostEntry(number, f"host-{number}", f"host-{number}:1") for number in (ME, OTHER)}
         table = SlotTable((owner,) * (1 << SLOT_BITS), (self.version,) * (1 << SLOT_BITS))
         view = make_view(self.version, SLOT_BITS, hosts, dict.fromkeys(self._kinds, table))
-        self.dispatch(TableReceived(1, diff(self.view, view)))
+        self.dispatch(TableReceived(1, diff(self._membership.view, view)))
 
     def holds(self) -> bool:
         """Return whether the host still holds any grant."""
-        return self.runner.protocol._held_grants.any_live()
+        return self._membership.runner.protocol._held_grants.any_live()
 
     # -- calls
 

@@ -185,8 +185,8 @@ async def test_isolated_host_stops_and_is_fenced() -> None:
         await cluster.isolate(owner)
         assert await cart.add() == 2, "the lease should still be valid"
         await cluster.advance(HANDOFF.lease_ms)
-        assert len(old.runtime.table) == 0
-        assert old.runtime.stats.deactivations == {"lease": 1}
+        assert len(old._runtime.table) == 0
+        assert old._runtime.stats.deactivations == {"lease": 1}
         assert await cart.add() == 3
         assert cluster.owner(Cart, "alice") != owner
         (key,) = store._values

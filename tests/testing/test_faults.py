@@ -28,7 +28,9 @@ async def test_relayed_streams_survive_leader_failure(freezes: bool) -> None:
     async with ActorTestCluster([Cart], hosts=6, replicas=3) as cluster:
         leader = cluster.log.leader
         relayed = [
-            host.runner for host in cluster.hosts.values() if host.runner.connection.address.split(":")[0] != leader
+            host._membership.runner
+            for host in cluster.hosts.values()
+            if host._membership.runner.connection.address.split(":")[0] != leader
         ]
         assert len(relayed) in range(1, 6)
         before = [
@@ -51,7 +53,7 @@ async def test_relayed_streams_survive_leader_failure(freezes: bool) -> None:
 async def test_router_switches_from_frozen_replica_despite_frequent_retries() -> None:
     """A router must replace a frozen replica, even if its calls are retried faster than any replica could respond."""
     async with ActorTestCluster([Cart], hosts=2, replicas=3, latency_ms=(100, 100)) as cluster:
-        cart, watch = cluster.client.actor(Cart, "alice"), cluster.client.tables
+        cart, watch = cluster.client.actor(Cart, "alice"), cluster.client._invoker.tables
         await cart.add(1)
         assert isinstance(watch, TableWatch)
         assert watch.watched is not None
@@ -87,7 +89,7 @@ async def test_router_follows_redirect_to_new_replica_group(monkeypatch: pytest.
         raise StatusError("UNAVAILABLE", "not ready") if address == "new:1" else moved.error()
 
     async with ActorTestCluster([Cart], replicas=3) as cluster:
-        watch = cluster.client.tables
+        watch = cluster.client._invoker.tables
         assert isinstance(watch, TableWatch)
         await watch.stop()
         monkeypatch.setattr(TableWatch, "_watch_at", rejected)
@@ -101,12 +103,12 @@ async def test_router_follows_redirect_to_new_replica_group(monkeypatch: pytest.
 async def test_a_stalled_leader_reads_host_messages_before_evicting() -> None:
     """After a stall, the leader must read pending renewals before checking timeouts, or it would evict live hosts."""
     async with ActorTestCluster([Cart], hosts=3) as cluster:
-        before = {name: host.runner.protocol.incarnation for name, host in cluster.hosts.items()}
+        before = {name: host._membership.runner.protocol.incarnation for name, host in cluster.hosts.items()}
         cluster.processes["replica-1"].freeze()
         await cluster.advance(2 * HANDOFF.failure_timeout_ms)
         cluster.processes["replica-1"].thaw()
         await cluster.advance(HANDOFF.failure_timeout_ms)
-        assert {name: host.runner.protocol.incarnation for name, host in cluster.hosts.items()} == before
+        assert {name: host._membership.runner.protocol.incarnation for name, host in cluster.hosts.items()} == before
         await cluster.kill("host-3")
         await cluster.until(cluster.settled, "others serve the slots of a host that is dead")
 
@@ -123,8 +125,12 @@ async def test_tables_above_the_usual_limit_of_grpc_are_relayed() -> None:
             assert (await leader_epoch.proposer.propose(batch)).succeeded
         for _ in range(3):
             await cluster.add_host()
-        assert {host.runner.connection.address.split(":")[0] for host in cluster.hosts.values()} > {cluster.log.leader}
-        assert {len(host.view.hosts) for host in cluster.hosts.values() if host.view is not None} == {164}
+        assert {host._membership.runner.connection.address.split(":")[0] for host in cluster.hosts.values()} > {
+            cluster.log.leader
+        }
+        assert {
+            len(host._membership.view.hosts) for host in cluster.hosts.values() if host._membership.view is not None
+        } == {164}
 
 
 async def test_a_cluster_continues_after_all_replicas_died(caplog: pytest.LogCaptureFixture) -> None:
@@ -231,7 +237,7 @@ async def test_failing_call_makes_client_switch_from_silent_replica() -> None:
     hours = HandoffSettings(lease_ms=3_600_000, failure_timeout_ms=7_200_000)
     async with ActorTestCluster([Cart], hosts=2, replicas=3, handoff=hours) as cluster:
         await cluster.advance(60_000)
-        watched = cluster._router.watched
+        watched = cluster._router._watch.watched
         assert watched is not None
         cluster.network.cut(CLIENT, watched.replica.partition(":")[0])
         await cluster.stop(cluster.owner(Cart, "a"))
@@ -252,8 +258,8 @@ async def look_up(cluster: ActorTestCluster, replica: str, *, linearizable: bool
 async def test_quorum_loss_fails_linearizable_lookups_and_routers_try_other_replicas() -> None:
     async with ActorTestCluster([Cart], replicas=3) as cluster:
         router = cluster._router
-        assert router.watched is not None
-        last = router.watched.replica
+        assert router._watch.watched is not None
+        last = router._watch.watched.replica
         assert await look_up(cluster, last, linearizable=True) == "host-1"
         others = [name for name in cluster.replicas if not last.startswith(name)]
         for name in others:
@@ -264,13 +270,15 @@ async def test_quorum_loss_fails_linearizable_lookups_and_routers_try_other_repl
         await cluster.until(lambda: any(name in router.last_error for name in others), "the router asks other replicas")
         for name in others:
             await cluster.start_replica(name)
-        await cluster.until(lambda: router.watched is not None and router.watched.leader_known, "the watch resumes")
+        await cluster.until(
+            lambda: router._watch.watched is not None and router._watch.watched.leader_known, "the watch resumes"
+        )
         assert await look_up(cluster, last, linearizable=True) == "host-1"
 
 
 async def test_stale_leader_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     async with ActorTestCluster([Cart], hosts=1, replicas=1) as cluster:
-        cluster.hosts["host-1"].runner.protocol.epoch = 9  # as if the replicas' data had been rolled back
+        cluster.hosts["host-1"]._membership.runner.protocol.epoch = 9  # as if the replicas' data had been rolled back
         for _ in range(2):
             await cluster.kill("replica-1")
             await cluster.start_replica("replica-1")

@@ -120,7 +120,7 @@ async def test_a_cluster_continues_after_skipped_time(replicas: int, caplog: pyt
         assert await worker.work(900) == 900
         await cluster.advance(DAY_MS)
         assert sum(cluster.activations().values()) == 0, "the idle actor was deactivated"
-        assert (caplog.records, cluster.client.stats.retried, cluster.settled()) == ([], 0, True)
+        assert (caplog.records, cluster.client._invoker.stats.retried, cluster.settled()) == ([], 0, True)
 
         await cluster.kill(cluster.owner(Worker, "a"))
         killed_ms = cluster.clock.now_ms()

@@ -22,7 +22,7 @@ def watch_lease() -> None:
 
     async def watch(own: host.Host) -> None:
         for line, has_lease in cycle([(WATCHING, True), (LEASE_LOST, False)]):
-            while (own.membership.get_contact()[1] != 0) != has_lease:  # noqa: ASYNC110 - expiry is not an event
+            while (own._membership.get_contact()[1] != 0) != has_lease:  # noqa: ASYNC110, SLF001
                 await asyncio.sleep(LEASE_POLL_S)
             print(line, flush=True)
 

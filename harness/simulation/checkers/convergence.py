@@ -111,13 +111,13 @@ def find_problem(world: World) -> Problem | None:
             hosts[host.incarnation] = host  # otherwise another process has its name
             if not _is_welcomed(host, world.checker.state.epoch):
                 return Problem("Convergence", f"{host.name} has no stream to the current leader")
-        view = None if host.protocol is None else host.host.view
+        view = None if host.protocol is None else host.host._membership.view  # noqa: SLF001
         if view is None or view.version != namespace.version.wire:
             return Problem("Convergence", f"{host.name} lacks the newest table, {namespace.version.wire}")
     if members != hosts.keys():
         return Problem("Convergence", f"members {sorted(members - hosts.keys())} are not running")
     for router in world.routers:
-        if router.router.view is None or router.router.view.version != namespace.version.wire:
+        if router.router._watch.view is None or router.router._watch.view.version != namespace.version.wire:  # noqa: SLF001
             return Problem("Convergence", f"{router.name} lacks the newest table, {namespace.version.wire}")
     return _find_slot_problem(namespace, hosts) or _find_sidecar_problem(world)
 

@@ -54,7 +54,7 @@ class SimulatedHost(Host):
     def __init__(self, process: HostProcess, **options: Any) -> None:
         super().__init__(**options)
         self.process = process
-        self.runtime.grants._placement = cast("Placement", self)  # noqa: SLF001 - the checks use only `protocol`
+        self._runtime.grants._placement = cast("Placement", self)  # noqa: SLF001 - the checks use only `protocol`
         self._held: dict[tuple[str, int], int] = {}
         """Fencing tokens of the slots that the host may serve, by actor type and slot."""
         self._installed = (0, 0)
@@ -62,25 +62,25 @@ class SimulatedHost(Host):
 
     # -- protocol effects --
 
-    def apply_effect(self, effect: ConnectionEffect) -> None:
+    def _apply_effect(self, effect: ConnectionEffect) -> None:
         """Record and apply a protocol effect."""
         if isinstance(effect, Granted):
             self._on_granted(effect)
-        super().apply_effect(effect)
+        super()._apply_effect(effect)
         if isinstance(effect, TableInstalled):
             self._record_table()
         elif isinstance(effect, Ended):
             self._on_grant_ended(effect)
 
     def _record_table(self) -> None:
-        if self.view is not None:
-            incarnation, version = self.process.incarnation, self.view.version
+        if self._membership.view is not None:
+            incarnation, version = self.process.incarnation, self._membership.view.version
             before = self._installed[1] if self._installed[0] == incarnation else 0
             if self._installed[0] not in {0, incarnation}:
                 self.process.world.record_goal(Goal.REJOINED)
             if before and version > before + 1:
                 self.process.world.record_goal(Goal.TABLE_GAP)
-            self.process.world.check_table(self.name, before, self.view)
+            self.process.world.check_table(self.name, before, self._membership.view)
             self._installed = incarnation, version
 
     def _on_granted(self, effect: Granted) -> None:
@@ -92,7 +92,7 @@ class SimulatedHost(Host):
 
     def _on_grant_ended(self, effect: Ended) -> None:
         if effect.reason is EndReason.LEASE:
-            self.process.world.record_goal(Goal.LEASE_OVER if self.policy is Policy.EXCLUSIVE else Goal.ISOLATED)
+            self.process.world.record_goal(Goal.LEASE_OVER if self._policy is Policy.EXCLUSIVE else Goal.ISOLATED)
         for span in effect.spans:
             for place in _list_slots(span):
                 self._held.pop(place, None)
@@ -108,7 +108,7 @@ class SimulatedHost(Host):
 
     def admit(self, actor_type: str, slot: int, now_ms: int, actor_id: str | None = None) -> HeldGrant | NotAdmitted:
         """See `HostProtocol`."""
-        protocol = self.runner.protocol
+        protocol = self._membership.runner.protocol
         admitted = protocol.admit(actor_type, slot, now_ms, actor_id)
         if admitted is NotAdmitted.NOT_GRANTED:
             self.process.world.record_goal(Goal.EARLY_CALL)
@@ -128,7 +128,7 @@ class SimulatedHost(Host):
 
     def passes_lease_check(self, grant: HeldGrant, now_ms: int) -> bool:
         """See `HostProtocol`."""
-        protocol = self.runner.protocol
+        protocol = self._membership.runner.protocol
         if not protocol.passes_lease_check(grant, now_ms):
             self.process.world.record_goal(Goal.LEASE_CHECK_FAILED)
             return False
@@ -139,24 +139,24 @@ class SimulatedHost(Host):
 
     def admits_within(self, grant: HeldGrant, now_ms: int) -> bool:
         """See `HostProtocol`."""
-        return self.runner.protocol.admits_within(grant, now_ms)
+        return self._membership.runner.protocol.admits_within(grant, now_ms)
 
     def retained_by(self, actor_type: str, slot: int, actor_id: str) -> HostEntry | None:
         """See `HostProtocol`."""
-        return self.runner.protocol.retained_by(actor_type, slot, actor_id)
+        return self._membership.runner.protocol.retained_by(actor_type, slot, actor_id)
 
     def lease_remaining_ms(self, now_ms: int) -> int | None:
         """See `HostProtocol`."""
-        return self.runner.protocol.lease_remaining_ms(now_ms)
+        return self._membership.runner.protocol.lease_remaining_ms(now_ms)
 
     def _check_lease(self, protocol: HostProtocol, until_ms: int, name: str) -> None:
         """Check that an acknowledged renewal covers the host until `until_ms` on its own clock."""
         times, base_ms = protocol.settings, protocol._base_ms  # noqa: SLF001 - not public
-        limit_ms = times.lease_ms if self.policy is Policy.EXCLUSIVE else times.max_isolation_ms
+        limit_ms = times.lease_ms if self._policy is Policy.EXCLUSIVE else times.max_isolation_ms
         if limit_ms and (base_ms is None or until_ms >= base_ms + limit_ms):
             text = f"acts up to {until_ms} ms, {limit_ms} ms or more after the last acknowledged renewal"
-            self._report_violation(name if self.policy is Policy.EXCLUSIVE else "DuplicateWindow", text)
-        elif base_ms is not None and self.policy is Policy.EXCLUSIVE:
+            self._report_violation(name if self._policy is Policy.EXCLUSIVE else "DuplicateWindow", text)
+        elif base_ms is not None and self._policy is Policy.EXCLUSIVE:
             call_outside(self.process.world.check_lease, self.process, base_ms)
 
     def _report_violation(self, name: str, text: str) -> None:
@@ -194,7 +194,7 @@ class HostProcess(Process):
     def protocol(self) -> HostProtocol | None:
         """The state machine that decides what the host may do; None before the host begins to join."""
         host = getattr(self, "host", None)
-        return None if host is None or not host.membership.has_started else host.runner.protocol
+        return None if host is None or not host._membership.has_started else host._membership.runner.protocol  # noqa: SLF001
 
     @property
     def incarnation(self) -> int:

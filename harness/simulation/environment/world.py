@@ -281,7 +281,7 @@ class World(ABC):
     def count_retries(self) -> int:
         """Return the total number of call retries across all clients."""
         hosts = [life.host.client for life in self.lives if life.protocol is not None]
-        return sum(client.stats.retried for client in (*hosts, *(each.router.client for each in self.routers)))
+        return sum(client._invoker.stats.retried for client in (*hosts, *(each.router.client for each in self.routers)))  # noqa: SLF001
 
     def random(self, what: str) -> Random:
         """Return a separate seeded generator for `what`, so that unrelated changes do not shift its sequence."""
@@ -564,7 +564,7 @@ class World(ABC):
             process.leaving = True
             if not await host.leave():
                 process.note("cut_turns_off")
-            if not host.runner.deregistration_confirmed:
+            if not host._membership.runner.deregistration_confirmed:  # noqa: SLF001
                 process.note("left_unheard")
             calling.cancel()
 

@@ -112,7 +112,7 @@ async def _replace_host(world: World, dead: HostProcess, replica: str) -> bool:
         store=SharedStore(replica),
         system=_make_system(world, dead.node),
     )
-    dispatch = host.runtime.dispatcher.submit
+    dispatch = host._runtime.dispatcher.submit  # noqa: SLF001
 
     def report_call(call: Invocation, caller: Caller, now_ms: int) -> PendingCall:
         """Report a violation: this cluster has no callers, so any call is misrouted."""
@@ -120,6 +120,6 @@ async def _replace_host(world: World, dead: HostProcess, replica: str) -> bool:
         world.report_violation("CallsStayInCluster", text)
         return dispatch(call, caller, now_ms)
 
-    host.runtime.dispatcher.submit = report_call  # type: ignore[method-assign]
+    host._runtime.dispatcher.submit = report_call  # type: ignore[method-assign]  # noqa: SLF001
     await host.start()
     return True

@@ -24,7 +24,7 @@ JITTER = 0.1
 def resolve_target(world: World, target: str) -> list[str]:
     """Return the names of the processes that have this role now."""
     followers = [name for name in world.replica_names if name != world.log.leader]
-    dialed = [each.host.runner.connection.address.partition(":")[0] for each in world.hosts.values()]
+    dialed = [each.host._membership.runner.connection.address.partition(":")[0] for each in world.hosts.values()]  # noqa: SLF001
     return {
         "leader": [name for name in world.replica_names if name not in followers],
         "follower": [max(followers, key=dialed.count)],

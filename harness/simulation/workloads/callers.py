@@ -13,7 +13,8 @@ from typing import Any, cast
 from attrs import define, field
 
 from callboard.host import ActorKey, CallError
-from callboard.host.client.client import CLOSED, Client
+from callboard.host.client.client import Client
+from callboard.host.client.invoker import CLOSED
 from callboard.host.common.results import AHEAD_MAX
 from harness.checkers.history import Outcome
 from harness.simulation.environment.perturbations import Perturbation

@@ -71,6 +71,6 @@ async def check_keys_run(world: World) -> None:
             break
         await asyncio.sleep(0.1)
     if not are_all_planned(world.plan.faults):
-        idle -= {name for life in world.living_hosts() for each in life.host.runtime.owned for name in each.backed_off}
+        idle -= {name for life in world.living_hosts() for each in life.host._runtime.owned for name in each.backed_off}  # noqa: SLF001
     if idle:
         raise PropertyViolation("EventuallyServed", f"key {min(idle)} does not run, although placement has settled")

@@ -13,7 +13,7 @@ from callboard.core.state.slot_records import HostRecord
 from callboard.core.state.table_view import TableView
 from callboard.core.state.tracing import TraceSink
 from callboard.core.state.versions import Policy
-from callboard.host.client.client import NOT_STARTED
+from callboard.host.client.invoker import NOT_STARTED
 from callboard.host.common.logs import get_logger
 from callboard.host.driver import HostRunner
 from callboard.host.router import WATCH_SILENCE_S, TableWatch

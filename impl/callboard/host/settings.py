@@ -243,7 +243,7 @@ class HostTls(TlsFiles):
     """
 
 
-@frozen
+@frozen(kw_only=True)
 class HostSettings:
     """Optional host settings.
 
@@ -251,8 +251,6 @@ class HostSettings:
         weight: The host's share of actors, relative to the other hosts' weights.
         labels: Let operators select hosts, as in `callboard drain --label`.
         leave_timeout_ms: How long a graceful shutdown waits for running turns.
-        linger_ms: After leaving, the host redirects callers with stale tables until no call has arrived for this long.
-        stop_grace_ms: How long a non-graceful shutdown waits for pending replies to be sent.
         metrics: The HOST:PORT for /healthz, /readyz and Prometheus metrics. With TLS, scrapers need a certificate.
             For web workers, give HOST:FIRST-LAST with one port per worker. Each host takes the first free port, or
             runs without one until one is free.
@@ -263,11 +261,15 @@ class HostSettings:
     weight: int = WEIGHT_DEFAULT
     labels: Mapping[str, str] = field(factory=dict)
     leave_timeout_ms: int = 20_000
-    linger_ms: int = 1_000
-    stop_grace_ms: int = 1_000
     metrics: str | None = None
     calls: CallSettings = field(factory=CallSettings)
     limits: RuntimeLimits = field(factory=RuntimeLimits)
+
+    # Internal tuning, which applications do not set.
+    # After leaving, the host redirects callers with stale tables until no call has arrived for this long.
+    linger_ms: int = 1_000
+    # How long a non-graceful shutdown waits for pending replies to be sent.
+    stop_grace_ms: int = 1_000
 
     def __attrs_post_init__(self) -> None:
         check_numbers(self, above_0=("weight",))

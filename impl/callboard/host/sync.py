@@ -14,7 +14,8 @@ from typing import Any, Protocol, Self, TypeVar, Unpack
 
 from callboard.host.actor.base import Actor
 from callboard.host.actor.notebooks import is_notebook
-from callboard.host.client.client import CLOSED, Client
+from callboard.host.client.client import Client
+from callboard.host.client.invoker import CLOSED
 from callboard.host.client.settings import CallSettings
 from callboard.host.common.errors import HostStoppedError, NotServedError, OutcomeUnknownError
 from callboard.host.common.invocation import CallOptions
@@ -72,10 +73,12 @@ class SyncRouter:
         tls: HostTls | None = None,
         calls: CallSettings | None = None,
     ) -> None:
-        self._prepare(Router(cluster=cluster, namespace=namespace, tls=tls, calls=calls))
+        calls = calls or CallSettings()
+        self._prepare(Router(cluster=cluster, namespace=namespace, tls=tls, calls=calls), calls)
 
-    def _prepare(self, inner: ClientOwner) -> None:
+    def _prepare(self, inner: ClientOwner, calls: CallSettings) -> None:
         self._inner = inner
+        self._calls = calls
         self._lock = threading.RLock()  # a signal handler may close the router in the middle of a call
         self._thread: threading.Thread | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -198,7 +201,7 @@ class SyncRouter:
         if asyncio._get_running_loop() is not None and not is_cell:  # noqa: SLF001  # documented, and does not raise
             advice = "await the call of a Host's or Router's client, or `asyncio.to_thread(router.run, call)`"
             raise RuntimeError(f"SyncRouter would block the event loop that runs here: {advice}")
-        if not self._has_started.wait(self._inner.client.settings.timeout_ms / 1000):
+        if not self._has_started.wait(self._calls.timeout_ms / 1000):
             raise NotServedError("this host has not joined yet: see its log for the reason")
         with self._lock:
             if self._loop is not None:
@@ -253,8 +256,8 @@ class SyncRouter:
 class HostInThread(SyncRouter):
     """The `SyncRouter` that `Host.in_thread` returns."""
 
-    def __init__(self, host: ClientOwner) -> None:
-        self._prepare(host)
+    def __init__(self, host: ClientOwner, calls: CallSettings) -> None:
+        self._prepare(host, calls)
 
     def _register_exit_handler(self) -> None:
         is_reloaded = any(name in os.environ for name in RELOADED)

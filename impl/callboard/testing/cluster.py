@@ -1,4 +1,5 @@
 """`ActorTestCluster`: real replicas, real hosts and a real client in one event loop, on virtual time."""
+# ruff: noqa: SLF001 - a test cluster inspects its hosts and its router
 
 from __future__ import annotations
 
@@ -89,7 +90,7 @@ class ActorTestCluster:
     """An in-process cluster for testing actors on virtual time. Use it with `async with`.
 
     When every task is waiting, the clock jumps to the next timer. Periods in which hosts would only renew leases are
-    skipped. Calls to available actors take no virtual time unless `latency_ms` or `log_times` adds some. The cluster is
+    skipped. Calls to available actors take no virtual time unless `latency_ms` adds some. The cluster is
     bound to the event loop in which it was entered, and raises RuntimeError in any other. Its namespace is "default",
     and its wall clock starts on 14 November 2023.
 
@@ -108,7 +109,6 @@ class ActorTestCluster:
         leave_timeout_ms: Graceful shutdown timeout; see `HostSettings`.
         seed: Random seed. Runs are deterministic as long as the actors are.
         latency_ms: Minimum and maximum one-way network latency.
-        log_times: Latencies and fault rates of the simulated consensus log.
 
     Attributes:
         hosts: Running hosts by name.
@@ -147,7 +147,7 @@ class ActorTestCluster:
         leave_timeout_ms: int = 20_000,
         seed: int = 0,
         latency_ms: tuple[float, float] = (0, 0),
-        log_times: LogTimes = STEADY,
+        log_times: LogTimes = STEADY,  # internal: latencies and fault rates of the simulated consensus log
     ) -> None:
         build_actor_types(actors)  # fail early on an invalid actor class
         if not actors:
@@ -239,7 +239,7 @@ class ActorTestCluster:
             calls=self._host_settings.calls,
             system=self._make_system(CLIENT),
         )
-        self._router.client.other_loop = OTHER_LOOP
+        self._router._invoker.other_loop = OTHER_LOOP
         await self._start_process(CLIENT).start(self._router.__aenter__())
         await self._start_hosts([self._next_name() for _ in range(self._first_hosts)])
         self._skipping = asyncio.ensure_future(
@@ -378,7 +378,7 @@ class ActorTestCluster:
         Returns:
             The number of activations by host name.
         """
-        return {name: len(host.runtime.table) for name, host in self.hosts.items()}
+        return {name: len(host._runtime.table) for name, host in self.hosts.items()}
 
     def settled(self) -> bool:
         """Check whether placement has converged.
@@ -387,11 +387,13 @@ class ActorTestCluster:
             True if the client has the latest table, the table lists every host that can reach the placement service,
             and every slot is being served by its owner.
         """
-        namespace, view = self._get_namespace(), self._router.view
+        namespace, view = self._get_namespace(), self._router._watch.view
         if namespace is None or view is None or view.version != namespace.version.wire or not namespace.tables:
             return False
         hosts = {
-            host.runner.protocol.incarnation: name for name, host in self.hosts.items() if self._can_reach_replica(name)
+            host._membership.runner.protocol.incarnation: name
+            for name, host in self.hosts.items()
+            if self._can_reach_replica(name)
         }
         if not hosts.keys() <= view.hosts.keys():
             return False
@@ -413,7 +415,7 @@ class ActorTestCluster:
 
     def _serves(self, name: str, kind: str, slot: int) -> bool:
         now_ms = self.processes[name].call(self.clock.now_ms)
-        return isinstance(self.hosts[name].runner.protocol.admit(kind, slot, now_ms), HeldGrant)
+        return isinstance(self.hosts[name]._membership.runner.protocol.admit(kind, slot, now_ms), HeldGrant)
 
     async def move(self, actor_class: type[Actor], actor_id: str) -> str:
         """Move an actor by draining its host, and wait until another host serves it.

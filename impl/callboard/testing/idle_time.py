@@ -71,23 +71,23 @@ def _skip(cluster: _Cluster, settling_s: float) -> float | None:
     hosts = {cluster.processes[name]: host for name, host in cluster.hosts.items()}
     replicas = [cluster.processes[name] for name in cluster.replicas]
     timed: list[object] = [cluster.log, cluster._router._watch._timeout]
-    timed += [host.runner._timer for host in hosts.values()]
-    timed += [host.runner for host in hosts.values()]  # each polls the owner of its store
+    timed += [host._membership.runner._timer for host in hosts.values()]
+    timed += [host._membership.runner for host in hosts.values()]  # each polls the owner of its store
     timed += [host._prober for host in hosts.values()]
     # asyncpg drops idle connections and statements after five minutes. If that counted as a timer of the test, the
     # cluster would run for QUIET_MS_MIN after each use of a PostgresStore.
     owners = (getattr(timer.callback, "__self__", None) for _, _, timer in loop._timers)
     timed += [each for each in owners if type(each).__module__ in {"asyncpg.connection", "asyncpg.pool"}]
     for process, host in hosts.items():
-        process.call(_wait_for_reminder, host.runtime.reminders._queue)
+        process.call(_wait_for_reminder, host._runtime.reminders._queue)
     left_s, next_process = loop.find_next_timer(replicas, timed)
     skipped_s = 0 if left_s == math.inf else int(max(0, left_s if next_process in hosts else left_s - settling_s))
     if skipped_s:
         loop.skip(skipped_s, replicas, timed)
     for process, host in hosts.items():
-        process.call(host.runtime.reminders._queue._arm)
+        process.call(host._runtime.reminders._queue._arm)
         if skipped_s:
-            _hide_skipped_time(host.runner, 1000 * skipped_s)
+            _hide_skipped_time(host._membership.runner, 1000 * skipped_s)
     return left_s - skipped_s if next_process in hosts else None
 
 
@@ -110,7 +110,7 @@ def _capture_state(cluster: _Cluster) -> object:
         ):
             return None
     for host in cluster.hosts.values():
-        protocol = host.runner.protocol
+        protocol = host._membership.runner.protocol
         if protocol.drained_for and not protocol.health.faults:  # the readmission delay must elapse on the leader
             return None
     epochs = (each.leader_epoch for each in cluster.replicas.values() if each.leader_epoch is not None)

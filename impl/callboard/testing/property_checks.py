@@ -57,7 +57,10 @@ _SIMPLE: Strategies = {
 
 
 def check_values(
-    actor_class: type[Actor], *, strategies: Strategies | None = None, data: st.DataObject | None = None
+    actor_class: type[Actor],
+    *,
+    strategies: Mapping[Any, st.SearchStrategy[Any]] | None = None,
+    data: st.DataObject | None = None,
 ) -> None:
     """Check that an actor's state, arguments and results survive a serialization round trip.
 
@@ -100,7 +103,11 @@ def check_values(
 
 
 def check_releases(
-    older: type[Actor], newer: type[Actor], *, strategies: Strategies | None = None, data: st.DataObject | None = None
+    older: type[Actor],
+    newer: type[Actor],
+    *,
+    strategies: Mapping[Any, st.SearchStrategy[Any]] | None = None,
+    data: st.DataObject | None = None,
 ) -> None:
     """Check that two releases of an actor class can share stored state across an upgrade and a rollback.
 

@@ -638,7 +638,7 @@ async def test_doctor_reports_a_store_taken_by_another_cluster(monkeypatch: pyte
         problem = "belongs to another cluster and rejects h. -> .* callboard namespace take-store default$"
         await wait_for_findings([f"127.0.0.1:{replica.grpc_port}"], 1, problem)
         await (await replica.wait_for_leader_epoch()).proposer.propose(TakeStore("default"))
-        await until(lambda: not host.runtime.stats.store_error[1], "doctor advises no second take-store")
+        await until(lambda: not host._runtime.stats.store_error[1], "doctor advises no second take-store")
         await wait_for_findings([f"127.0.0.1:{replica.grpc_port}"], 1, "check again in a minute")
         await cart.add()
 

@@ -55,7 +55,7 @@ async def test_initial_actors_are_spread_over_all_hosts(tmp_path: Path) -> None:
         try:
             await callers.start()
             client = callers._routers["c1"].client
-            await wait_until(lambda: bool(callers.used) and client.tables.view is not None, what="a table")
+            await wait_until(lambda: bool(callers.used) and client._invoker.tables.view is not None, what="a table")
             owners = [client.owner("Journal", key.partition("/")[2]) for key in callers.used if key.startswith("list/")]
         finally:
             await callers.close()
@@ -164,10 +164,10 @@ async def test_unknown_namespace_is_recorded_as_empty(
 
 async def test_a_router_that_drops_its_table_is_detected() -> None:
     callers, router = Callers(Mock(), recorder := Recorder(), random.Random(1)), Mock()
-    router.view = router.client.tables.view = make_view(2, 8, {}, {})
+    router._watch.view = router.client._invoker.tables.view = make_view(2, 8, {}, {})
     callers.spawn(callers._sample_router("router", router))
     await wait_until(lambda: bool(recorder.history().notes), what="a sample")
-    router.view = router.client.tables.view = None
+    router._watch.view = router.client._invoker.tables.view = None
     await wait_until(lambda: recorder.history().notes[-1].fields["version"] == 0, what="a sample without a table")
     await callers.close()
 
@@ -237,7 +237,7 @@ async def test_cancelled_turn_is_recorded_only_if_its_grant_was_valid(
     grant = SimpleNamespace(actor_type="Journal", slot=7)
     protocol = SimpleNamespace(incarnation=3, passes_lease_check=lambda _grant, _now_ms: ended != "right")
     trace = Trace(os.open(tmp_path / "trace", os.O_WRONLY | os.O_CREAT))
-    host = SimpleNamespace(name="h1", runner=SimpleNamespace(protocol=protocol), trace=trace)
+    host = SimpleNamespace(name="h1", protocol=protocol, trace=trace)
     monkeypatch.setattr(Journal, "host", host, raising=False)
     actor = Journal()
     left_ms = lambda: 0 if ended == "lease" else 400  # noqa: E731
@@ -261,22 +261,22 @@ async def test_cancelled_turn_is_recorded_only_if_its_grant_was_valid(
 
 def test_slot_with_retained_actors_is_recorded_as_released(monkeypatch: pytest.MonkeyPatch) -> None:
     written: list[tuple[str, dict[str, Any]]] = []
-    monkeypatch.setattr(Host, "apply_effect", lambda *_: None)
+    monkeypatch.setattr(Host, "_apply_effect", lambda *_: None)
     monkeypatch.setattr(TracedHost, "_write", lambda _, kind, **fields: written.append((kind, fields)))
-    object.__new__(TracedHost).apply_effect(Retained(cast("Any", SimpleNamespace(actor_type="Journal", slot=7))))
+    object.__new__(TracedHost)._apply_effect(Retained(cast("Any", SimpleNamespace(actor_type="Journal", slot=7))))
     assert written == [("ended", {"reason": "released", "first": 7, "count": 1})], "the report would show 2 owners"
 
 
 def test_end_of_grant_is_recorded_with_the_incarnation_that_held_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Host, "apply_effect", lambda *_: None)
+    monkeypatch.setattr(Host, "_apply_effect", lambda *_: None)
     host: Any = object.__new__(TracedHost)
-    monkeypatch.setattr(Host, "runner", SimpleNamespace(protocol=SimpleNamespace(incarnation=3)))
+    monkeypatch.setattr(TracedHost, "protocol", SimpleNamespace(incarnation=3))
     monkeypatch.setattr(Host, "name", "h1")
     host.trace = Mock()
     spans: Any = (SimpleNamespace(actor_type="Journal", first=7, count=1, fence=1, without=()),)
-    host.apply_effect(Granted(spans))
-    host.runner.protocol.incarnation = 0
-    host.apply_effect(Ended(spans, EndReason.RELEASED))
+    host._apply_effect(Granted(spans))
+    host.protocol.incarnation = 0
+    host._apply_effect(Ended(spans, EndReason.RELEASED))
     assert [each.kwargs["incarnation"] for each in host.trace.write.call_args_list] == [3, 3]
 
 

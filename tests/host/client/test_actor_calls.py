@@ -224,7 +224,9 @@ async def _count(client: Client) -> int:
 async def test_oversized_argument_is_rejected_before_method_runs() -> None:
     Session.ended = []
     async with ActorTestCluster(actors=[Session], calls=CallSettings(payload_bytes_max=2_000)) as cluster:
-        cluster.client.settings = cluster.client.pool._settings = CallSettings(payload_bytes_max=10_000)
+        cluster.client._invoker.settings = cluster.client._invoker.pool._settings = CallSettings(
+            payload_bytes_max=10_000
+        )
         with pytest.raises(BadCallError, match="the host accepts arguments of 2000"):
             await cluster.client.actor(Session, "a").size("x" * 5_000, 0)
         assert Session.ended == []

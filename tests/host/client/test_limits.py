@@ -8,7 +8,7 @@ import pytest
 
 from callboard.core.state.slot_records import HandoffSettings
 from callboard.host import OutcomeUnknownError
-from callboard.host.client import client
+from callboard.host.client import invoker
 from callboard.host.client.pool import GONE_MS
 from callboard.testing import ActorTestCluster
 from tests.support.cart import Cart
@@ -17,15 +17,15 @@ from tests.support.endless import Endless, start_endless_call
 
 @pytest.mark.virtual_time
 async def test_the_owner_hint_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(client, "HINTS_MAX", 2)
+    monkeypatch.setattr(invoker, "HINTS_MAX", 2)
     async with ActorTestCluster([Cart], hosts=1) as cluster:
         cluster.network.cut("client", "replica-1")
         joining = asyncio.ensure_future(cluster.add_host())
         await cluster.advance(2000)
         for number in range(20):
             assert await cluster.client.actor(Cart, str(number)).add() == 1
-            assert len(cluster.client._hints) <= 2
-        assert cluster.client.stats.healed > 2
+            assert len(cluster.client._invoker._hints) <= 2
+        assert cluster.client._invoker.stats.healed > 2
         cluster.network.heal("client", "replica-1")
         await joining
 
@@ -35,7 +35,7 @@ async def test_call_to_removed_host_times_out() -> None:
     async with ActorTestCluster([Endless], hosts=2) as cluster:
         call, owner = await start_endless_call(cluster), cluster.owner(Endless, "a")
         cluster.processes[owner].freeze()
-        tables = cluster.client.tables
+        tables = cluster.client._invoker.tables
         await cluster.until(lambda: tables.view is not None and len(tables.view.hosts) == 1)
         await cluster.advance(HandoffSettings().leave_ms)
         assert not call.done()

@@ -52,7 +52,7 @@ async def test_cancelled_shutdown_closes_port(replica: Replica) -> None:
     host = make_host(replica, "h1", Cart, store=MemoryStore(), settings=settings)
     await host.start()
     leaving = asyncio.ensure_future(host.__aexit__(None))
-    await until(lambda: host.runner.deregistration_confirmed, "the host has deregistered")
+    await until(lambda: host._membership.runner.deregistration_confirmed, "the host has deregistered")
     assert await is_listening(host.address)
     leaving.cancel()
     await asyncio.wait([leaving])
@@ -66,9 +66,9 @@ async def test_a_router_calls_without_hosting(replica: Replica) -> None:
             assert await router.client.actor(Cart, "alice").add() == 2
             with pytest.raises(NotServedError, match="no host serves actor type Nobody"):
                 await router.client.call("Nobody", "a", "m", b"", timeout_ms=1_000)
-            assert router.watched is not None
-            assert router.watched.leader_known
-            assert router.watched.applied_index > 0
+            assert router._watch.watched is not None
+            assert router._watch.watched.leader_known
+            assert router._watch.watched.applied_index > 0
         async with Router(cluster=f"127.0.0.1:{replica.grpc_port}", namespace="nowhere") as router:
             await until(lambda: "nowhere" in router.last_error, "the router reports the unknown namespace")
             with pytest.raises(NotServedError, match=r"table received yet: .*: no namespace"):
@@ -78,7 +78,7 @@ async def test_a_router_calls_without_hosting(replica: Replica) -> None:
 async def test_router_watches_namespace_without_hosts(replica: Replica) -> None:
     await (await replica.wait_for_leader_epoch()).leader_runner("default")
     async with Router(cluster=f"127.0.0.1:{replica.grpc_port}", calls=CALLS) as router:
-        await until(lambda: router.view is not None, "the router has the empty table")
+        await until(lambda: router._watch.view is not None, "the router has the empty table")
         async with make_host(replica, "h1", Cart, store=MemoryStore()):
             assert await router.client.actor(Cart, "alice").add() == 1
         assert router.last_error == "no replica has responded", "the router's first watch stream ended"
@@ -96,14 +96,14 @@ async def test_router_accepts_tables_of_rolled_back_cluster(monkeypatch: pytest.
             for name in ("h1", "h2", "h3"):
                 async with make_host(replica, name, Cart, store=MemoryStore()):
                     assert await router.client.actor(Cart, "alice").add() == 1
-            assert router.view is not None
-            before = router.view.version
+            assert router._watch.view is not None
+            before = router._watch.view.version
         async with (
             run_replica(evolve(settings, port=port)) as replica,
             make_host(replica, "h4", Cart, store=MemoryStore()),
         ):
             assert await router.client.actor(Cart, "alice").add() == 1
-            assert router.view.version < before
+            assert router._watch.view.version < before
 
 
 def get_owner_name(client: Client, actor_id: str) -> str:
@@ -120,15 +120,18 @@ async def test_a_redirect_immediately_corrects_a_stale_table(replica: Replica) -
         assert router._watch._watching is not None
         router._watch._watching.cancel()
         async with make_host(replica, "h2", Cart, store=store) as two:
-            await until(lambda: two.view is not None and len(two.view.hosts) == 2, "both hosts are in the table")
+            await until(
+                lambda: two._membership.view is not None and len(two._membership.view.hosts) == 2,
+                "both hosts are in the table",
+            )
             moved = [f"c{n}" for n in range(40) if get_owner_name(two.client, f"c{n}") == "h2"]
             assert moved
             assert [await router.client.actor(Cart, name).add() for name in moved] == [1] * len(moved)
             assert {get_owner_name(router.client, name) for name in moved} == {"h1"}
             slots = {slot_of("Cart", name, 5) for name in moved}
-            assert router.client.stats.healed == len(slots), "expected one redirect per slot, not per call"
+            assert router._invoker.stats.healed == len(slots), "expected one redirect per slot, not per call"
             assert [await router.client.actor(Cart, name).add() for name in moved] == [2] * len(moved)
-            assert router.client.stats.healed == len(slots)
+            assert router._invoker.stats.healed == len(slots)
 
 
 class Bell(Actor):
@@ -193,7 +196,7 @@ async def test_only_an_idle_stream_is_replaced_after_a_suspend(replica: Replica)
     async def call_after(suspended_ms: int) -> stream.CallStream:
         clock.suspended_ms += suspended_ms
         await router.client.actor(Cart, "alice").add()
-        (used,) = router.client.pool._streams.values()
+        (used,) = router._invoker.pool._streams.values()
         return used
 
     async with make_host(replica, "h1", Cart, Gate, store=MemoryStore()), router:
@@ -204,7 +207,7 @@ async def test_only_an_idle_stream_is_replaced_after_a_suspend(replica: Replica)
         released.set()
         await pending
         assert await call_after(IDLE_MS) is not first
-        await until(lambda: first not in router.client.pool._open, "the idle stream is closed")
+        await until(lambda: first not in router._invoker.pool._open, "the idle stream is closed")
 
 
 FROZEN_CALLERS = """

@@ -210,7 +210,7 @@ async def test_operator_can_list_and_cancel_retained_turn(name: str, caplog: pyt
 def list_runners_and_incarnations(cluster: ActorTestCluster) -> list[tuple[LeaderRunner, int]]:
     """Return the leader's runner for the namespace, paired with each host's incarnation."""
     runners = [runner for each in cluster.replicas.values() for runner in each.epochs.leader_runners().values()]
-    incarnations = [host.runner.protocol.incarnation for host in cluster.hosts.values()]
+    incarnations = [host._membership.runner.protocol.incarnation for host in cluster.hosts.values()]
     return [(runner, each) for runner in runners for each in incarnations]
 
 
@@ -354,7 +354,7 @@ async def test_retained_turns_are_reported_and_time_out(monkeypatch: pytest.Monk
         await cluster.add_host()
         await cluster.operate("MarkHost", admin_pb2.MarkHostRequest(namespace="default", host="host-1", draining=True))
         await cluster.advance(10_000)
-        assert [name for _, name, *_ in cluster.hosts["host-1"].runtime.handoff.list_moved_turns()] == ["a", "b"]
+        assert [name for _, name, *_ in cluster.hosts["host-1"]._runtime.handoff.list_moved_turns()] == ["a", "b"]
         assert not any(call.done() for call in calls)
         await cluster.advance(11_000)
         assert all(isinstance(call.exception(), OutcomeUnknownError) for call in calls)

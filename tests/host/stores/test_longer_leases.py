@@ -52,7 +52,7 @@ async def lengthen(cluster: ActorTestCluster, lease_ms: int) -> None:
 
 
 def list_leases(cluster: ActorTestCluster) -> list[int]:
-    return [each.runner.protocol.settings.lease_ms for each in cluster.hosts.values()]
+    return [each._membership.runner.protocol.settings.lease_ms for each in cluster.hosts.values()]
 
 
 async def join(store: MemoryStore, found: StoreOwnership, claim: StoreOwnership) -> bool:
@@ -132,7 +132,7 @@ async def test_hosts_keep_serving_while_lease_is_lengthened() -> None:
         await cluster.advance(10_000)
         await cluster.add_host()
         assert list_leases(cluster) == [30_000] * 3
-        assert sorted(each.runner.protocol.incarnation for each in cluster.hosts.values()) == [1, 2, 3]
+        assert sorted(each._membership.runner.protocol.incarnation for each in cluster.hosts.values()) == [1, 2, 3]
         assert await cart.add() == 2
 
 
@@ -141,7 +141,7 @@ async def test_failover_waits_for_the_longer_lease() -> None:
         await lengthen(cluster, 30_000)
         await cluster.advance(10_000)
         owner = cluster.owner(Cart, "a")
-        protocol = cluster.hosts[owner].runner.protocol
+        protocol = cluster.hosts[owner]._membership.runner.protocol
         await cluster.isolate(owner)
         await cluster.advance(15_000)
         assert protocol.live_runs()
@@ -154,7 +154,10 @@ async def test_host_keeps_short_replica_timeouts_until_it_holds_the_longer_lease
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with ActorTestCluster(actors=[Cart], hosts=3, replicas=3, slot_bits=4, store=DurableStore()) as cluster:
-        replicas = {each.runner.connection.address.partition(":")[0]: each.runner for each in cluster.hosts.values()}
+        replicas = {
+            each._membership.runner.connection.address.partition(":")[0]: each._membership.runner
+            for each in cluster.hosts.values()
+        }
         replicas.pop(cluster.log.leader or "", None)
         follower, runner = replicas.popitem()
         handle = runner.handle

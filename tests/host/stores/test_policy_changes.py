@@ -60,7 +60,7 @@ async def test_host_from_before_policy_change_cannot_commit(policy: Policy) -> N
             assert count == expected
             with pytest.raises(StaleFenceError):
                 await store.commit(Commit(KEY, b"stale", expected_version=count, fence=stale))
-            assert not leftover.runner.protocol.live_runs()
+            assert not leftover._membership.runner.protocol.live_runs()
             assert (await store.get_ownership(NAMESPACE)).fence > before.fence
 
 

@@ -32,7 +32,9 @@ def find_holders(world: World, role: str, victims: Sequence[str]) -> Sequence[Pr
         case ["previous", group]:
             return [each for name in victims for each in groups[group] if each.name == name][-1:]
         case ["busy", "host"]:
-            return [each for each in hosts if each.protocol and not all(a.is_idle for a in each.host.runtime.table)][:1]
+            return [each for each in hosts if each.protocol and not all(a.is_idle for a in each.host._runtime.table)][
+                :1
+            ]
         case ["awaited", "host"]:
             awaited = {owner for owners in get_pending(world).values() for owner in owners}
             return [each for each in hosts if each.incarnation in awaited][:1]

@@ -45,7 +45,7 @@ class OneHost(Machine):
         # A host that loses an actor marks its delivery as ended afterwards. The reminder's token guards that write.
         ends_delivery = name == "save_reminder" and arguments.get("replaces") == arguments["reminder"].token
         if fence and not (ends_delivery and not arguments["reminder"].unfinished):
-            held = self.host.runner.protocol._held_grants
+            held = self.host._membership.runner.protocol._held_grants
             grants = [*held.live.get(self.actor.__name__, {}).values(), *held.retained]
             self.require(
                 any(each.fence == fence for each in grants), f"{name} begins without a grant for token {fence}"
@@ -94,7 +94,7 @@ class OneHost(Machine):
         await advance(600)
         assert not self.open_calls(), f"calls {self.open_calls()} never completed"
         await self.check()
-        waiting = self.host.runtime.stats.types[self.actor.__name__].waiting
+        waiting = self.host._runtime.stats.types[self.actor.__name__].waiting
         assert waiting == 0, f"{waiting} completed calls still count as waiting"
         await self.check_released()
         await self.check_reuse()

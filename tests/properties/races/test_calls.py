@@ -11,7 +11,8 @@ import pytest
 
 from callboard.core.state.slot_records import SlotTable
 from callboard.core.state.table_view import HostEntry, TableView, make_view
-from callboard.host import CallError, CallSettings, Client
+from callboard.host import CallError, CallSettings
+from callboard.host.client.invoker import Invoker
 from callboard.host.client.stream import ServerCallStream, create_reply_buffer
 from callboard.host.common.errors import NotOwnerError, OutcomeUnknownError
 from callboard.host.common.limits import REPLY_MS
@@ -41,7 +42,7 @@ class Callers(Machine):
 
     async def begin(self) -> None:
         self.changes = ChangeNotifier()
-        self.client = Client("test", self, self.system("client"), CallSettings())
+        self.invoker = Invoker("test", self, self.system("client"), CallSettings())
         self.servers: dict[int, Server] = {}
         self.served: list[ServerCallStream] = []
         for number, entry in HOSTS.items():
@@ -63,7 +64,7 @@ class Callers(Machine):
         hosts = {number: HOSTS[number] for number in self.servers}
         self.view = make_view(version, 4, hosts, {"A": SlotTable((owner,) * 16, (version,) * 16)})
         self.changes.notify()
-        self.client.follow(self.view, 100)
+        self.invoker.follow(self.view, 100)
 
     async def _exchange(self, host: int, call: ServerCall) -> Status:
         await call.read()
@@ -112,7 +113,7 @@ class Callers(Machine):
         deadline_ms, mark, read = self.loop.now_ms() + timeout_ms, str(number).encode(), list[bytes]()
         reader = self.start(self._read(results, read))
         try:
-            assert await self.client.call("A", "a", "m", mark, timeout_ms=timeout_ms, results=results) == mark
+            assert await self.invoker.invoke("A", "a", "m", mark, {"timeout_ms": timeout_ms}, results) == mark
         except CallError as error:
             if error.definite:
                 self.not_run.add(number)
@@ -161,7 +162,7 @@ class Callers(Machine):
             served.retire()
         await settle()
         assert not self.served, "an idle stream stayed open after it was retired"
-        await self.client.close()
+        await self.invoker.close()
         for server in self.servers.values():
             await server.stop(0)
 
@@ -193,7 +194,7 @@ class OneStream(Callers):
 
     def _close(self) -> None:
         self.closed = True
-        self.start(self.client.close())
+        self.start(self.invoker.close())
 
     def has_cause(self, number: int, error: CallError) -> bool:
         return self.closed or super().has_cause(number, error)
@@ -320,9 +321,9 @@ async def test_stream_can_be_aborted_before_it_starts() -> None:
     await machine.begin()
     machine.gate.release()
     machine.call()
-    while not machine.client.pool._open:  # noqa: ASYNC110
+    while not machine.invoker.pool._open:  # noqa: ASYNC110
         await asyncio.sleep(0)
-    next(iter(machine.client.pool._open)).abort()
+    next(iter(machine.invoker.pool._open)).abort()
     await machine.end()
 
 

@@ -111,7 +111,7 @@ class ActorMachine(SideBySide):
 
         def begin() -> None:
             call = Invocation(kind, actor_id, "work", payload, deadline, chain)
-            self.tasks[number] = self.loop.create_task(self.host.runtime.dispatcher.call(call))
+            self.tasks[number] = self.loop.create_task(self.host._runtime.dispatcher.call(call))
 
         self._do(begin)
         self.model.call(Call(number, actor, deadline, chain.chain_id))
@@ -250,7 +250,7 @@ class ActorMachine(SideBySide):
             self.loop.close()
 
     async def _end(self) -> None:
-        await self.host.runtime.close()
+        await self.host._runtime.close()
         rest = asyncio.all_tasks() - {asyncio.current_task()}
         for task in rest:
             task.cancel()

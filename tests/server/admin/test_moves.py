@@ -72,12 +72,18 @@ async def test_resize_keeps_actors_active(tmp_path: Path, monkeypatch: pytest.Mo
                 f"The new group is serving. To verify: callboard doctor --address 127.0.0.1:{new.grpc_port}",
             )
             address = f"127.0.0.1:{new.grpc_port}"
-            await until(lambda: host.runner.connection.address == address and host.runner.connected, "the host follows")
-            await until(lambda: router.watched is not None and router.watched.replica == address, "the router follows")
+            await until(
+                lambda: host._membership.runner.connection.address == address and host._membership.runner.connected,
+                "the host follows",
+            )
+            await until(
+                lambda: router._watch.watched is not None and router._watch.watched.replica == address,
+                "the router follows",
+            )
             assert await router.client.actor(Counter, "a").add() == 2, "the actor was reactivated"
             assert new.state.host_namespaces["default"].members["h1"] == member
 
-            assert host.runner.protocol.incarnation == member.incarnation
+            assert host._membership.runner.protocol.incarnation == member.incarnation
             await until(lambda: reported[-1][0] == address, "callboard run would deregister with the new group")
             moved = f"the cluster moved into another group of replicas: {address}"
             assert former.explain_not_ready() == moved
@@ -129,7 +135,7 @@ async def test_restoring_resize_file_starts_new_generation(tmp_path: Path) -> No
         assert "cannot write" in failed[1]
         assert former.state.successor is None, "the group retired although its state could not be saved"
         assert (await run_resize(former, new, tmp_path / "state"))[0] == 0
-        assert "group ended, moved to" in CliRunner().invoke(main, ["inspect", str(tmp_path / "state")]).output
+        assert "moved to" in CliRunner().invoke(main, ["inspect", str(tmp_path / "state")]).output
         rejected = await run_resize(former, third, tmp_path / "other")
         assert rejected[0] != 0
         assert "the cluster moved into another group of replicas" in rejected[1]

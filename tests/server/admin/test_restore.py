@@ -249,7 +249,7 @@ async def test_no_host_joins_during_a_restore_even_across_elections(tmp_path: Pa
         host = make_host(target, "h1", Cart, store=MemoryStore(), namespace="carts")
         stack.push_async_callback(host.kill)
         joining = asyncio.ensure_future(host.start())
-        await until(lambda: host.membership.has_started, "the host dials")
+        await until(lambda: host._membership.has_started, "the host dials")
         awaited = f"waiting for a restore: run or repeat {RESTORE_COMMAND}"
         await assert_all_clients_rejected(target, host, awaited)
         assert target.state.is_new
@@ -289,9 +289,9 @@ async def assert_all_clients_rejected(replica: Replica, host: Host, reason: str)
     async with connect_sidecar(replica.grpc_port) as dapr:
         status, text = await dapr.read_status()
         assert (status, text.startswith(reason)) == ("UNAVAILABLE", True)
-    before = host.runner.connection.streams_ended
-    await until(lambda: host.runner.connection.streams_ended > before + 1, "the rejected host dials again")
-    assert host.runner.protocol.incarnation == 0
+    before = host._membership.runner.connection.streams_ended
+    await until(lambda: host._membership.runner.connection.streams_ended > before + 1, "the rejected host dials again")
+    assert host._membership.runner.protocol.incarnation == 0
     with pytest.raises(NotApplied, match=reason):
         await (await replica.wait_for_leader_epoch()).leader_runner("carts")
     for command in (

@@ -68,7 +68,7 @@ def get_runner(cluster: ActorTestCluster, namespace: str) -> LeaderRunner:
 
 
 def count_disconnects(cluster: ActorTestCluster) -> int:
-    return sum(host.runner.connection.streams_ended for host in cluster.hosts.values())
+    return sum(host._membership.runner.connection.streams_ended for host in cluster.hosts.values())
 
 
 VIOLATIONS: dict[str, Callable[[int], dict[str, Any]]] = {
@@ -102,7 +102,9 @@ async def test_protocol_violation_closes_only_the_offending_stream(expected: str
 async def test_host_cannot_report_for_another() -> None:
     async with ActorTestCluster([Cart], replicas=3) as cluster, join(cluster, NAMESPACE) as guest:
         for _ in range(3):  # repeated renewals use a different code path
-            await guest.renew(incarnation=cluster.hosts["host-1"].runner.protocol.incarnation, load={"problems": ["x"]})
+            await guest.renew(
+                incarnation=cluster.hosts["host-1"]._membership.runner.protocol.incarnation, load={"problems": ["x"]}
+            )
             await asyncio.sleep(0.15)
             assert get_runner(cluster, NAMESPACE).problems() == []
         await guest.renew(taken=convert.encode_held([HeldSpan("Cart", 0, 64, 1, 1)]))

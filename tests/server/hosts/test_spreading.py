@@ -30,12 +30,12 @@ def make_cluster() -> ActorTestCluster:
 
 def count_hosts(cluster: ActorTestCluster) -> list[int]:
     """Return the number of hosts at the leader, and then at each follower."""
-    found = Counter(host.runner.connection.address.partition(":")[0] for host in cluster.hosts.values())
+    found = Counter(host._membership.runner.connection.address.partition(":")[0] for host in cluster.hosts.values())
     return [found[name] for name in (cluster.log.leader or "", *list_followers(cluster))]
 
 
 def count_redials(cluster: ActorTestCluster) -> int:
-    return sum(host.runner.connection.streams_ended for host in cluster.hosts.values())
+    return sum(host._membership.runner.connection.streams_ended for host in cluster.hosts.values())
 
 
 def list_followers(cluster: ActorTestCluster) -> list[str]:
@@ -55,7 +55,7 @@ async def test_hosts_return_to_a_restarted_replica() -> None:
             await cluster.start_replica(follower)
             await cluster.advance(8000)
             assert count_redials(cluster) - redials == 4, "expected one redial for each of the 4 redirected hosts"
-        assert max(host.runner.protocol.incarnation for host in cluster.hosts.values()) == 10
+        assert max(host._membership.runner.protocol.incarnation for host in cluster.hosts.values()) == 10
 
 
 @pytest.mark.slow
@@ -104,7 +104,7 @@ async def test_follower_that_cannot_relay_gets_no_hosts(monkeypatch: pytest.Monk
         assert "p3:50005" not in targets
         center.network.heal("p3", "p1")
         await asyncio.sleep(15)
-        assert any(each.runner.connection.address == "p3:50005" for each in hosts)
+        assert any(each._membership.runner.connection.address == "p3:50005" for each in hosts)
 
 
 @pytest.mark.slow

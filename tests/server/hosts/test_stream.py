@@ -65,7 +65,7 @@ async def test_removed_host_rejoins_as_new_incarnation() -> None:
     """A removed host that is still running must rejoin and get its slots back before its old lease would expire."""
     # Closing the old stream often loses the deregistration, so the host repeats it on the next stream.
     async with ActorTestCluster([Cart]) as cluster:
-        began_ms, runner = cluster.clock.now_ms(), cluster.hosts["host-1"].runner
+        began_ms, runner = cluster.clock.now_ms(), cluster.hosts["host-1"]._membership.runner
         for _ in range(5):
             before = runner.protocol.incarnation
             await cluster.operate("RemoveHost", admin_pb2.RemoveHostRequest(namespace=NAMESPACE, host="host-1"))
@@ -108,10 +108,14 @@ async def test_tables_are_encoded_once_for_all_recipients(monkeypatch: pytest.Mo
         routers = [Router(cluster=address, namespace=NAMESPACE, system=system) for _ in range(5)]
         for router in routers:
             await stack.enter_async_context(router)
-        await cluster.until(lambda: all(router.view is not None for router in routers), "every router has a table")
+        await cluster.until(
+            lambda: all(router._watch.view is not None for router in routers), "every router has a table"
+        )
         monkeypatch.setattr(convert, "encode_delta", encode_and_count)
         await cluster.add_host()
-        await cluster.until(lambda: all(len(router.view.hosts if router.view else ()) == 6 for router in routers))
+        await cluster.until(
+            lambda: all(len(router._watch.view.hosts if router._watch.view else ()) == 6 for router in routers)
+        )
     assert sorted(encoded.values()) == [1, 2], (
         "expected one snapshot for the new host, and one delta each for hosts and watchers"
     )
@@ -120,8 +124,8 @@ async def test_tables_are_encoded_once_for_all_recipients(monkeypatch: pytest.Mo
 async def test_tables_that_are_too_large_are_not_sent(replica: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(driver, "TABLE_BYTES_MAX", 10)
     async with make_cart_host(replica, "h1") as joined:
-        await until(lambda: joined.runner.connection.streams_ended > 0, "the host's stream is closed")
-        assert joined.view is None
+        await until(lambda: joined._membership.runner.connection.streams_ended > 0, "the host's stream is closed")
+        assert joined._membership.view is None
         await until(lambda: bool(replica.failing.list_persistent()), "the failure is reported as persistent")
         assert "use fewer slot bits" in replica.failing.list_persistent()[0]
         monkeypatch.undo()

@@ -23,7 +23,14 @@ class TableError(ValueError):
 
 @frozen
 class HostEntry:
-    """A member's entry in the tables that all hosts receive. `labels` is sorted."""
+    """A host, as the placement tables describe it.
+
+    Attributes:
+        incarnation: A number that changes each time the host joins.
+        name: The host's name in its namespace.
+        address: The HOST:PORT at which others dial it.
+        labels: Its labels, as sorted pairs of key and value.
+    """
 
     incarnation: int
     name: str

@@ -90,7 +90,11 @@ class KeyActor(Actor):
 
 
 def owned(
-    name: str, *, keys: KeyQuery | Iterable[str], grace_ms: int = 5_000, refresh_ms: int = 5_000
+    name: str,
+    *,
+    keys: Iterable[str] | Callable[[], Awaitable[Iterable[str]] | Iterable[str]],
+    grace_ms: int = 5_000,
+    refresh_ms: int = 5_000,
 ) -> Callable[[Callable[[OwnedKey], Awaitable[None]]], type[Actor]]:
     """Run an async function for each key, in the one process that owns the key. This API is provisional.
 

@@ -13,23 +13,25 @@ PAYLOAD_BYTES_LIMIT = 1024 * 1024 * 1024
 """The largest `CallSettings.payload_bytes_max`: gRPC has 32 bits for the size of a message."""
 
 
-@frozen
+@frozen(kw_only=True)
 class CallSettings:
-    """Timeouts, retry delays and size limits for actor calls.
+    """Timeouts and size limits for actor calls.
 
     Attributes:
         timeout_ms: The default call timeout.
-        pause_ms: The initial delay before retrying a call that no host served. It doubles with each retry.
-        pause_max_ms: The maximum retry delay.
         payload_bytes_max: The size limit for arguments that this process sends or accepts, and results that it accepts.
         dial: Maps advertised host addresses to the addresses to dial instead, for proxies or NAT.
     """
 
     timeout_ms: int = 10_000
-    pause_ms: int = 20
-    pause_max_ms: int = 500
     payload_bytes_max: int = PAYLOAD_BYTES_MAX
     dial: Mapping[str, str] = field(factory=dict)
+
+    # Internal tuning, which applications do not set.
+    # The initial delay before retrying a call that no host served. It doubles with each retry.
+    pause_ms: int = 20
+    # The maximum retry delay.
+    pause_max_ms: int = 500
 
     def __attrs_post_init__(self) -> None:
         check_numbers(self, above_0=("timeout_ms", "pause_ms", "pause_max_ms", "payload_bytes_max"))

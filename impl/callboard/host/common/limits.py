@@ -56,29 +56,31 @@ def shorten_for_drift(duration_ms: int, rate_error_ppm: int) -> int:
     return duration_ms * (PARTS_PER_MILLION - rate_error_ppm) // (PARTS_PER_MILLION + rate_error_ppm)
 
 
-@frozen
+@frozen(kw_only=True)
 class ReminderSettings:
-    """Settings for finding and delivering reminders.
+    """Settings for delivering reminders.
 
     Attributes:
-        scan_ms: The initial interval between store scans. It doubles each time, up to an hour.
-        page: How many reminders a scan reads per query.
         loaded_max: How many reminders are kept in memory. The rest wait for a later scan.
         deliveries_max: How many handlers run concurrently.
-        accesses_max: No delivery starts while this many are waiting for the store, which leaves capacity for calls.
-        waiting_max: How many additional deliveries may be waiting for their actors or running for over 10 s.
         retry_ms: The initial delay after a failed delivery. It doubles with each failure.
         retry_max_ms: The maximum retry delay.
     """
 
-    scan_ms: int = 60_000
-    page: int = 500
     loaded_max: int = 100_000
     deliveries_max: int = 100
-    accesses_max: int = 100
-    waiting_max: int = 10_000
     retry_ms: int = 1_000
     retry_max_ms: int = 60_000
+
+    # Internal tuning, which applications do not set.
+    # The initial interval between store scans. It doubles each time, up to an hour.
+    scan_ms: int = 60_000
+    # How many reminders a scan reads per query.
+    page: int = 500
+    # No delivery starts while this many are waiting for the store, which leaves capacity for calls.
+    accesses_max: int = 100
+    # How many deliveries beyond `deliveries_max` may be waiting for their actors or running for over 10 s.
+    waiting_max: int = 10_000
 
     def __attrs_post_init__(self) -> None:
         counts = ("page", "loaded_max", "deliveries_max", "accesses_max")
@@ -89,7 +91,7 @@ class ReminderSettings:
         return min(self.retry_ms << min(4 * (attempts - 1), 32), LOST_MAX_MS) if attempts else 0
 
 
-@frozen
+@frozen(kw_only=True)
 class RuntimeLimits:
     """Resource limits for one host.
 
@@ -97,24 +99,26 @@ class RuntimeLimits:
         activations_max: The limit on active actors. At the limit, a new actor evicts the least recently used idle one;
             if none is idle, the call raises BusyError.
         early_calls_max: How many calls may wait for slots that are assigned to this host but not yet granted.
-        early_wait_ms: How long such a call waits before its caller looks up the owner again.
         retain_ms: How long a turn may continue after its actor has moved.
-        idle_check_ms: The minimum interval between scans for idle actors.
         timers_per_actor_max: How many timers one actor may have.
+        owned_starts_max: How many `owned` functions may be starting concurrently.
+        owned_cancel_ms: How long an `owned` function may run after its cancellation before the process exits.
         reminders: Reminder delivery settings.
     """
 
     activations_max: int = 250_000
     early_calls_max: int = 10_000
-    early_wait_ms: int = 1_000
     retain_ms: int = 3_600_000
-    idle_check_ms: int = 5_000
     timers_per_actor_max: int = 100
     owned_starts_max: int = 50
-    """How many `owned` functions may be starting concurrently."""
     owned_cancel_ms: int = 10_000
-    """How long an `owned` function may run after its cancellation before the process exits."""
     reminders: ReminderSettings = field(factory=ReminderSettings)
+
+    # Internal tuning, which applications do not set.
+    # How long one of the `early_calls_max` calls waits before its caller looks up the owner again.
+    early_wait_ms: int = 1_000
+    # The minimum interval between scans for idle actors.
+    idle_check_ms: int = 5_000
 
     def __attrs_post_init__(self) -> None:
         check_numbers(self, above_0=("activations_max", "idle_check_ms", "owned_starts_max", "owned_cancel_ms"))

@@ -56,7 +56,7 @@ async def test_queued_calls_are_redirected_before_turn_ends() -> None:
     await host.begin(host.actor(Worker).quick())
     host.take_away()
     await settle()
-    assert (running.done(), host.client.stats.retried) == (False, 1)
+    assert (running.done(), host._invoker.stats.retried) == (False, 1)
 
 
 async def test_no_reply_is_sent_after_a_failed_lease_check() -> None:
@@ -67,7 +67,7 @@ async def test_no_reply_is_sent_after_a_failed_lease_check() -> None:
         compute(LATE_MS)
         await unblock("late")
         assert_failed_with(running, OutcomeUnknownError, "ran, but its host had lost the actor meanwhile")
-        assert host.runtime.stats.failed_lease_checks == 1
+        assert host._runtime.stats.failed_lease_checks == 1
 
 
 async def test_nothing_is_saved_after_failed_lease_check(caplog: pytest.LogCaptureFixture) -> None:
@@ -87,4 +87,4 @@ async def test_no_method_starts_after_its_grant_ends() -> None:
     compute(LATE_MS)
     await unblock("awake")
     assert not call.done(), "the call completed instead of being retried"
-    assert (host.client.stats.retried, host.runtime.stats.turns) == (1, 0)
+    assert (host._invoker.stats.retried, host._runtime.stats.turns) == (1, 0)

@@ -64,7 +64,7 @@ async def fill(kind: type[Counter], actors: int = ACTORS) -> SingleHost:
 
 
 def list_active(host: SingleHost) -> list[str]:
-    return sorted(each.key.actor_id for each in host.runtime.table)
+    return sorted(each.key.actor_id for each in host._runtime.table)
 
 
 @pytest.mark.parametrize("kind", [Counter, Hooked])
@@ -73,7 +73,7 @@ async def test_mass_deactivation_yields_to_event_loop(
     kind: type[Counter], cause: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     host = await fill(kind)
-    remove, bursts = host.runtime.table.remove, [0]
+    remove, bursts = host._runtime.table.remove, [0]
 
     def count_removal(activation: object) -> None:
         if not bursts[-1]:
@@ -81,14 +81,14 @@ async def test_mass_deactivation_yields_to_event_loop(
         bursts[-1] += 1
         remove(activation)  # type: ignore[arg-type]
 
-    monkeypatch.setattr(host.runtime.table, "remove", count_removal)
+    monkeypatch.setattr(host._runtime.table, "remove", count_removal)
     host.replies = cause != "lease"
     if cause == "moved":
         host.take_away()
     elif cause == "leaving":
         await host.kill()
     await advance(7000)
-    assert host.runtime.stats.deactivations == {cause: ACTORS}
+    assert host._runtime.stats.deactivations == {cause: ACTORS}
     assert max(bursts) <= SLICE
     assert len(Hooked.ended) == (ACTORS if kind is Hooked and cause in {"moved", "idle"} else 0)
 
@@ -99,7 +99,7 @@ async def test_slow_mass_deactivation_skips_no_hook(monkeypatch: pytest.MonkeyPa
     host = await fill(Hooked)
     host.take_away()
     await advance(ACTORS // SLICE * SETTINGS.leave_ms + 500)
-    assert len(Hooked.ended) == ACTORS, host.runtime.stats.deactivations
+    assert len(Hooked.ended) == ACTORS, host._runtime.stats.deactivations
     assert not host.holds()
 
 
@@ -118,13 +118,13 @@ async def test_slow_handoff_with_progress_does_not_time_out(monkeypatch: pytest.
 
 async def test_lease_loss_stops_actors_before_deactivation() -> None:
     host = await fill(Counter)
-    last = list(host.runtime.table)[-1]
+    last = list(host._runtime.table)[-1]
     await host.actor(Counter, last.key.actor_id).add_in_background(10_000)
     (task,) = last.tasks
     host.dispatch(Evicted("test"))
     assert task.cancelling()
     assert list_active(host)
-    assert not any(host.runtime.table.get("Counter", name) for name in list_active(host))
+    assert not any(host._runtime.table.get("Counter", name) for name in list_active(host))
 
 
 @pytest.mark.parametrize("kind", [Counter, Hooked])
@@ -164,7 +164,7 @@ async def test_deactivated_actors_are_freed_without_gc(kind: type[Counter]) -> N
     gc.disable()
     try:
         host = await fill(kind, 10)
-        activations = weakref.WeakSet(host.runtime.table)
+        activations = weakref.WeakSet(host._runtime.table)
         host.take_away()
         await advance(1000)
         assert not activations

@@ -10,6 +10,7 @@ import pytest
 from callboard.core.state.slot_records import SlotTable
 from callboard.core.state.table_view import HostEntry, TableView, make_view
 from callboard.host import Actor, CallError, CallSettings, Client, Host, SqliteStore, method
+from callboard.host.client.invoker import Invoker
 from callboard.host.common.errors import BusyError
 from callboard.host.common.limits import RuntimeLimits
 from callboard.host.runtime.calls.early_calls import EarlyCalls
@@ -47,19 +48,19 @@ async def test_calls_to_a_host_without_a_table_are_retried(tmp_path: Path) -> No
         listen="127.0.0.1:0", cluster="127.0.0.1:1", actors=[Lamp], name="h1", store=SqliteStore(tmp_path / "state.db")
     )
     await host._service.start()
-    client = Client("default", FixedTable(host.address), settings=CallSettings(timeout_ms=60_000))
-    call = asyncio.ensure_future(client.actor(Lamp, "l1").glow())
+    invoker = Invoker("default", FixedTable(host.address), settings=CallSettings(timeout_ms=60_000))
+    call = asyncio.ensure_future(Client(invoker).actor(Lamp, "l1").glow())
 
     async def has_retried() -> bool:
         assert not call.done(), "the call failed instead of being retried"
-        return client.stats.retried > 2
+        return invoker.stats.retried > 2
 
     try:
         await wait_until(has_retried, what="three retries")
     finally:
         call.cancel()
         await asyncio.gather(call, return_exceptions=True)
-        await client.close()
+        await invoker.close()
         await host.kill()
 
 
@@ -89,9 +90,9 @@ async def test_calls_waiting_for_grant_always_free_their_queue_capacity() -> Non
         if end == "grant":
             host.grant()
         results = await asyncio.gather(*calls, return_exceptions=True)
-        assert host.runtime.early.permits.held == 0
+        assert host._runtime.early.permits.held == 0
     assert results == [1, 1]
-    await host.runtime.close()
+    await host._runtime.close()
 
 
 @pytest.mark.virtual_time

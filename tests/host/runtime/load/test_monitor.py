@@ -264,4 +264,4 @@ async def test_cpu_bound_child_tasks_do_not_expire_lease(way: str) -> None:
         cluster.processes["host-1"].processor = Processor(0)
         calls = (cluster.client.actor(Parent, str(number), timeout_ms=20_000).delegate(way) for number in range(160))
         assert set(await asyncio.gather(*calls)) == {WORK_MS}
-        assert not cluster.hosts["host-1"].runtime.stats.deactivations
+        assert not cluster.hosts["host-1"]._runtime.stats.deactivations

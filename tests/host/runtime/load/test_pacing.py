@@ -95,7 +95,7 @@ async def test_burst_of_turns_with_measured_cpu_cost_does_not_expire_lease(place
             actors = (cluster.client.actor(Renderer, f"{place}/{size}/{n}", timeout_ms=60_000) for n in range(size))
             await asyncio.gather(*(each.start() for each in actors))
             await cluster.advance(30_000)
-        assert "lease" not in cluster.hosts["host-1"].runtime.stats.deactivations
+        assert "lease" not in cluster.hosts["host-1"]._runtime.stats.deactivations
 
 
 async def test_throttling_one_method_does_not_delay_other_methods() -> None:

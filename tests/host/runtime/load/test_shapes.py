@@ -82,7 +82,7 @@ async def test_load_is_shed_only_above_capacity(name: str) -> None:
         unknown = sum(not each.definite for each in load.errors)
         print(f"\n{name}: served {len(load.served_s)}, failed {len(load.errors)}, unknown {unknown}, {goodput=:.2f}")
         await cluster.advance(15_000)  # the callers may have given up on a host that is still blocked
-        assert "lease" not in cluster.hosts["host-1"].runtime.stats.deactivations
+        assert "lease" not in cluster.hosts["host-1"]._runtime.stats.deactivations
     assert not light.errors
     if goodput_min is None:
         assert not load.errors, "a healthy host lost calls"

@@ -199,8 +199,8 @@ async def test_overload_is_shed(name: str, actors: int, factor: int, timeout_ms:
         assert load.unknown_share < (0.1 if name == "forward" else 0.01)  # a rejected inner call fails the outer one
         assert after.rejected + after.unknown == 0
         assert compute_p99(after.latencies_s) < 1, "a backlog remains"
-        assert "lease" not in host.runtime.stats.deactivations
-        runs = sum(host.runtime.stats.types["Worker"].methods[name].runs.counts)
+        assert "lease" not in host._runtime.stats.deactivations
+        runs = sum(host._runtime.stats.types["Worker"].methods[name].runs.counts)
         assert runs <= sum(len(each.latencies_s) + each.unknown for each in phases), "a rejected call ran"
         failed = sum(each.rejected + each.unknown for each in phases)
         shed = next(each for each in host.metrics.collect() if each.name == "callboard_host_shed_calls")
@@ -235,7 +235,7 @@ async def test_rejections_are_sent_between_long_turns(work_ms: int, actors: int,
         await offer_load(calls, load)
         assert load.unknown == 0
         assert len(load.latencies_s) * work_ms >= 1_000 * load.seconds, "goodput collapsed"
-        assert sum(host.runtime.stats.types[kind.__name__].methods["calculate"].runs.counts) == len(load.latencies_s)
+        assert sum(host._runtime.stats.types[kind.__name__].methods["calculate"].runs.counts) == len(load.latencies_s)
 
 
 async def test_burst_is_not_shed_because_of_one_long_turn() -> None:
@@ -633,7 +633,7 @@ async def test_calls_survive_host_crash_within_retry_rate_limit(monkeypatch: pyt
     async with ActorTestCluster([Worker], hosts=2) as cluster:
         await cluster.kill("host-1")
         await asyncio.gather(*(cluster.client.actor(Worker, str(number)).read() for number in range(50)))
-        assert 0 < cluster.client.stats.retried <= 50 + 5 * 10
+        assert 0 < cluster.client._invoker.stats.retried <= 50 + 5 * 10
 
 
 class SlowStarter(Actor):
@@ -650,7 +650,7 @@ async def test_first_burst_of_cpu_heavy_turns_does_not_expire_lease(kind: type[A
     async with ActorTestCluster([kind]) as cluster:
         cluster.processes["host-1"].processor = Processor(0)
         await asyncio.gather(*(getattr(cluster.client.actor(kind, str(n)), name)() for n in range(6 * CAPACITY)))
-        assert not cluster.hosts["host-1"].runtime.stats.deactivations
+        assert not cluster.hosts["host-1"]._runtime.stats.deactivations
 
 
 async def test_cooperative_job_does_not_starve_other_calls() -> None:

@@ -267,7 +267,7 @@ async def test_crashing_key_backs_off_while_others_recover() -> None:
         assert len(kills) in {4, 5}  # from the third crash on, the key waits between 150 and 300 s
 
         def list_problems() -> list[str]:
-            return [each for host in cluster.hosts.values() for each in host.report_load().problems]
+            return [each for host in cluster.hosts.values() for each in host._report_load().problems]
 
         # The backoff is random, so the key may be running, or may just have crashed.
         await cluster.until(lambda: work.holds(KEYS) and len(list_problems()) == 1)

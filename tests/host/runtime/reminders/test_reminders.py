@@ -147,7 +147,7 @@ async def hosts(store: MemoryStore) -> AsyncIterator[Hosts]:
     await store.open()
     yield hosts
     for host in hosts.hosts:
-        await host.runtime.close()
+        await host._runtime.close()
     await store.close()
 
 
@@ -161,7 +161,7 @@ async def test_reminders_beyond_host_limits_stay_in_store(hosts: Hosts) -> None:
     for number in range(20):
         key = ActorKey(NAMESPACE, "Stuck", str(number))
         await hosts.store.save_reminder(Reminder(key, "wait", now_ms() + 1000, None, b"", "t"), fence=0)
-    reminders = hosts.add(page=1, loaded_max=6, deliveries_max=1, waiting_max=2).runtime.reminders
+    reminders = hosts.add(page=1, loaded_max=6, deliveries_max=1, waiting_max=2)._runtime.reminders
     await advance(2 * MINUTE_MS)
     assert sum(reminders.delivery.count_running()) == 3
     assert len(reminders._queue.entries) <= 6
@@ -174,7 +174,7 @@ async def test_rejected_reminder_is_not_queued(hosts: Hosts) -> None:
     host = hosts.add()
     with pytest.raises(ActorFailedError, match="StoreError"):
         await host.actor(Sleeper).remind("x" * 10_000, 1000)
-    assert not host.runtime.reminders._queue.entries
+    assert not host._runtime.reminders._queue.entries
 
 
 async def test_missed_runs_are_delivered_once(hosts: Hosts) -> None:
@@ -215,21 +215,21 @@ async def test_reminder_that_crashes_host_is_backed_off(
     host = hosts.add()
     await advance(1)
     for pause_ms in (1000, 16_000, 256_000):
-        assert host.runtime.reminders.delivery.count_running() == (1, 0)
+        assert host._runtime.reminders.delivery.count_running() == (1, 0)
         caplog.clear()
-        await host.runtime.close()  # while the handler runs
+        await host._runtime.close()  # while the handler runs
         host = hosts.add()
         await advance(pause_ms - 1)
-        assert host.runtime.reminders.delivery.count_running() == (0, 0)
+        assert host._runtime.reminders.delivery.count_running() == (0, 0)
         named = [record.getMessage() for record in caplog.records if record.levelname == "ERROR"]
-        assert len(named) == len(host.runtime.describe_problems()) == (pause_ms > 16_000)
+        assert len(named) == len(host._runtime.describe_problems()) == (pause_ms > 16_000)
         assert all("default/Stuck/a" in text and "reminder='wake'" in text for text in named)
         await advance(1)
     assert "next_ms=256000" in named[0]
     Stuck.ended.set()
     await settle()
     assert await hosts.store.list_reminders(ReminderQuery(NAMESPACE, "Stuck")) == ()
-    assert host.runtime.describe_problems() == []
+    assert host._runtime.describe_problems() == []
 
 
 async def test_failure_to_record_delivery_attempts_is_detected(
@@ -383,12 +383,12 @@ async def test_hanging_handlers_do_not_block_other_reminders(
     host.give()
     await advance(60_000)
     assert [actor_id for actor_id, *_ in Sleeper.woken] == ["z"]
-    assert host.runtime.reminders.delivery.count_running() == (0, 30)
+    assert host._runtime.reminders.delivery.count_running() == (0, 30)
     named = [record.getMessage() for record in caplog.records]
     assert len(named) == 3
     assert all("Stuck/" in text and "slow reminder handlers" in text for text in named)
     await advance(10 * MINUTE_MS)
-    assert host.runtime.reminders.delivery.count_running() == (0, 30), "a running reminder was delivered again"
+    assert host._runtime.reminders.delivery.count_running() == (0, 30), "a running reminder was delivered again"
 
 
 @pytest.mark.slow
@@ -398,7 +398,7 @@ async def test_rescheduling_in_handler_loses_no_run(hosts: Hosts, mishap: str) -
     first, Sleeper.failures = hosts.add(), int(mishap == "it raises")
     await advance(500)
     if mishap == "its host dies":
-        await first.runtime.close()
+        await first._runtime.close()
         hosts.add()
     if mishap == "another `remind` fails":
         with pytest.raises(ActorFailedError, match="payload has"):
@@ -451,9 +451,9 @@ async def test_former_owner_delivers_no_reminders(hosts: Hosts) -> None:
     new.take_away()
     await advance(6000)
     assert Sleeper.woken == []
-    assert old.runtime.stats.stale_rejected > 0
+    assert old._runtime.stats.stale_rejected > 0
     assert await hosts.list_stored_names() == ["wake"]
-    await old.runtime.close()
+    await old._runtime.close()
 
 
 class DisconnectingStore(MemoryStore):
@@ -485,10 +485,10 @@ async def test_queued_reminder_does_not_count_as_running_delivery(hosts: Hosts) 
     await host.actor(Sleeper).remind("again", 1000)  # its handler takes a second
     work = await host.begin(host.actor(Sleeper).work(2000))
     await advance(1500)
-    assert host.runtime.reminders.delivery.count_running() == (0, 1)
+    assert host._runtime.reminders.delivery.count_running() == (0, 1)
     await work
     await advance(500)
-    assert host.runtime.reminders.delivery.count_running() == (1, 0)
+    assert host._runtime.reminders.delivery.count_running() == (1, 0)
 
 
 async def test_busy_actor_does_not_delay_other_reminders(hosts: Hosts) -> None:
@@ -582,7 +582,7 @@ async def test_repeated_grants_do_not_delay_scan_of_other_slots(hosts: Hosts) ->
     await host.actor(Sleeper).remind("far", 5 * MINUTE_MS)
     for _ in range(11):
         await advance(MINUTE_MS / 2)
-        host.runtime.reminders.scanner.add_spans([HeldSpan("Stuck", 0, 1, host.version, host.fence)])
+        host._runtime.reminders.scanner.add_spans([HeldSpan("Stuck", 0, 1, host.version, host.fence)])
     assert Sleeper.woken == [("a", "far", b"")]
 
 
@@ -603,7 +603,7 @@ async def test_rescheduling_does_not_grow_queue(hosts: Hosts) -> None:
     await host.actor(Sleeper).remind("first", 1000)
     for number in range(50):
         await host.actor(Sleeper).remind("put off", 2000 + number)
-    assert len(host.runtime.reminders._queue._heap) <= 4
+    assert len(host._runtime.reminders._queue._heap) <= 4
     await advance(2049)
     assert [name for _, name, _ in Sleeper.woken] == ["first", "put off"]
 

@@ -33,7 +33,7 @@ async def test_oversized_call_chains_and_ids_are_rejected() -> None:
 
     def call(actor_id: str, chain: Chain) -> Coroutine[Any, Any, bytes]:
         deadline_ms = host.clock.now_ms() + 5000
-        return host.runtime.dispatcher.call(Invocation("Straight", actor_id, "quick", b"\x80", deadline_ms, chain))
+        return host._runtime.dispatcher.call(Invocation("Straight", actor_id, "quick", b"\x80", deadline_ms, chain))
 
     longest = ("Straight/b",) * CHAIN_MAX
     assert await call("a" * ID_BYTES_MAX, Chain("c", 1, longest))

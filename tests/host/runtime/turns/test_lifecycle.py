@@ -194,7 +194,7 @@ async def test_call_during_deactivation_waits_for_next_activation() -> None:
     assert not waiting.done()
     await unblock("one")
     assert waiting.result() == "quick"
-    assert host.client.stats.retried == 0
+    assert host._invoker.stats.retried == 0
 
 
 @pytest.mark.virtual_time
@@ -249,7 +249,7 @@ async def test_rejection_names_deactivation_reason() -> None:
     host.give()
     arguments = host._kinds["Sleeper"].methods["sleep"].encode_arguments((), {})
     call = Invocation("Sleeper", "a", "sleep", arguments, host.clock.now_ms() + 5000)
-    running, waiting = [await host.begin(host.runtime.dispatcher.call(call)) for _ in range(2)]
+    running, waiting = [await host.begin(host._runtime.dispatcher.call(call)) for _ in range(2)]
     host.take_away()
     await running
     assert str(waiting.exception()).endswith("is being deactivated: moved")

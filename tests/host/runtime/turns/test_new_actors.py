@@ -72,7 +72,7 @@ async def test_unsuccessful_call_stores_nothing(kind: type[Lot], name: str, time
         with pytest.raises(CallError):
             await getattr(cluster.client.actor(kind, "a", timeout_ms=timeout_ms), name)()
         await cluster.advance(30_000)
-        assert not len(cluster.hosts["host-1"].runtime.table)
+        assert not len(cluster.hosts["host-1"]._runtime.table)
         assert not await cluster.store.list_actors(ActorQuery("default", kind.__name__))
 
 
