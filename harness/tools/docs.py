@@ -97,7 +97,8 @@ def make(guide: Path = GUIDE, built: Path = BUILT) -> Path:
     settings = settings.replace("../..", str(REPOSITORY))
     (built / "mkdocs.yml").write_text(f"{settings}nav: {json.dumps(build_navigation(guide))}\n", encoding="utf-8")
     command = [str(Path(sys.executable).parent / "zensical"), "build", "--strict", "--config-file", "mkdocs.yml"]
-    subprocess.run(command, cwd=built, check=True, env=os.environ | {"NO_COLOR": "1"}, stdout=subprocess.DEVNULL)
+    environment = os.environ | {"NO_COLOR": "1", "PYTHONPATH": str(REPOSITORY)}  # the extension imports the harness
+    subprocess.run(command, cwd=built, check=True, env=environment, stdout=subprocess.DEVNULL)
     site = built / "site"
     shutil.copy(REPOSITORY / "spec" / "offline.js", site)
     for page in site.glob("*.html"):

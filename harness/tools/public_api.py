@@ -7,7 +7,7 @@ changes are allowed.
 from __future__ import annotations
 
 import inspect
-import json
+import logging
 import re
 from collections.abc import Callable, Iterator
 from enum import Enum
@@ -16,54 +16,56 @@ from typing import Any, get_type_hints, is_typeddict
 
 import attrs
 import click
-from click.testing import CliRunner
 from google.protobuf.descriptor import FieldDescriptor
 
-from callboard import testing
-from callboard.cli.main import MODULES, load_command, main
+from callboard import testing, trace_file
 from callboard.cli.query import RejectedError, UnknownError
 from callboard.consensus import disk
 from callboard.consensus.etcd_engine import directory
 from callboard.consensus.pysyncobj_engine import identity, journal
-from callboard.core.state.commands import CreateNamespace, Request
-from callboard.core.state.membership import apply
-from callboard.core.state.records import ReplicatedState
-from callboard.core.state.snapshot import encode_state
 from callboard.host import Actor, method
 from callboard.protos.generated import actors_pb2, admin_pb2, console_pb2, host_pb2, relays_pb2
+from callboard.util.addresses import LISTEN_VARIABLE, NAMESPACE_VARIABLE, REPLICAS_VARIABLE, TLS_VARIABLES
+from harness.tools.cli_reference import load_commands
 from harness.tools.docs import GUIDE, REPOSITORY
+from harness.tools.json_outputs import list_json_outputs
 
 LIST = REPOSITORY / "spec" / "public.txt"
 PACKAGE = REPOSITORY / "impl" / "callboard"
 DESCRIBED = re.compile(r'^::: (\S+)(?:\n +options:\n +filters: \["!(.*)"\])?', re.MULTILINE)
 """An entry in the API reference, and the pattern of its internal members. A new member is public unless it matches."""
-MADE_BY_CALLBOARD = {"ActorContext", "Client", "OwnedKey", "StateStore"}
+MADE_BY_CALLBOARD = {"ActorContext", "Client", "FencedActor", "FinishingActor", "HostEntry", "OwnedKey", "StateStore"}
 """The constructors of these classes are not public, nor are those of exceptions."""
-INTERNAL_PARAMETERS = {"system", "log_times", "results"}
-"""Keyword-only parameters whose types are not public."""
+
+
+def list_public_parameters(function: Callable[..., Any]) -> list[inspect.Parameter]:
+    """Return the parameters of a function or class, except a class's undocumented keyword-only ones."""
+    parameters = [each for each in inspect.signature(function).parameters.values() if each.name != "self"]
+    if not inspect.isclass(function):
+        return parameters
+    documented = re.findall(r"^    (\w+):", inspect.getdoc(function) or "", re.MULTILINE)
+    return [each for each in parameters if each.kind is not each.KEYWORD_ONLY or each.name in documented]
 
 
 def _format_signature(function: Callable[..., Any]) -> str:
-    whole = inspect.signature(function)
-    kept = [
-        each
-        for name, each in whole.parameters.items()
-        if name != "self" and not (name in INTERNAL_PARAMETERS and each.kind is each.KEYWORD_ONLY)
-    ]
-    text = str(whole.replace(parameters=kept)).replace("= NOTHING", "= ...")
+    signature = inspect.signature(function).replace(parameters=list_public_parameters(function))
+    text = str(signature).replace("= NOTHING", "= ...")
     return re.sub(r"(: |-> )'([^']*)'", r"\1\2", re.sub(r"<([\w.]+): '\w+'>", r"\1", text))
 
 
 def _format_member(name: str, value: object) -> str:
     if inspect.isfunction(value):
         return f"{name}{_format_signature(value)}{' async' * inspect.iscoroutinefunction(value)}"
+    if isinstance(value, property) and value.fget is not None:
+        return f"{name}: {inspect.signature(value.fget).return_annotation}"
     return f"{name} = {value!r}" if type(value) in {bool, int, str} else name
 
 
 def _list_members(described: type) -> list[str]:
     """Return a class's documented attributes and own members, except overrides and the fields in its signature."""
     section = (inspect.getdoc(described) or "").partition("\nAttributes:\n")[2].partition("\n\n")[0]
-    documented = [] if attrs.has(described) else re.findall(r"^    (\w+):", section, re.MULTILINE)
+    has_fields = attrs.has(described) and described.__name__ not in MADE_BY_CALLBOARD
+    documented = [] if has_fields else re.findall(r"^    (\w+):", section, re.MULTILINE)
     own = [
         name
         for name, value in vars(described).items()
@@ -100,9 +102,7 @@ def list_python_names() -> Iterator[str]:
 
 def _list_commands() -> Iterator[str]:
     options: set[str] = set()
-    commands = [(name, load_command(name)) for name in MODULES]
-    for name, command in commands:
-        commands += [(f"{name} {word}", inner) for word, inner in getattr(command, "commands", {}).items()]
+    for name, command in load_commands().items():
         context = click.Context(command)
         words = [
             "|".join(each.opts) if each.opts[0][0] == "-" else each.make_metavar(context) for each in command.params
@@ -117,16 +117,16 @@ def _list_commands() -> Iterator[str]:
     yield f"exit codes: refused {RejectedError.exit_code}, usage 2, unknown {UnknownError.exit_code}"
 
 
-def _format_keys(value: object) -> str:
-    if isinstance(value, dict):
-        return f" {{{', '.join(key + _format_keys(each) for key, each in value.items())}}}"
-    return f"[]{_format_keys(value[0] if value else None)}" if isinstance(value, list) else ""
-
-
-def _list_json_outputs() -> Iterator[str]:
-    backup = encode_state(apply(ReplicatedState(), 1, Request(CreateNamespace("shop")))[0])
-    for command in (["inspect", "-"], ["doctor", "--address=127.0.0.1:1"]):
-        yield command[0] + _format_keys(json.loads(CliRunner().invoke(main, [*command, "-o", "json"], backup).stdout))
+def list_variables() -> Iterator[str]:
+    """Yield the environment variables that configure hosts, routers, replicas and commands."""
+    names = {REPLICAS_VARIABLE, NAMESPACE_VARIABLE, LISTEN_VARIABLE, *TLS_VARIABLES, trace_file.VARIABLE}
+    names.update(_find_all(r'os\.environ(?:\.get\(|\[)"(\w+)"', "cli/dapr_flags.py", "server/dapr/sentry.py"))
+    for name, command in load_commands().items():
+        for option in (each for each in command.params if isinstance(each, click.Option)):
+            # An option's first variables follow the general rule. Deployments set those of `serve`, so name them too.
+            names.update((option.envvar or ())[0 if name == "serve" else len(option.opts) :])
+    yield from sorted(names)
+    yield "CALLBOARD_<COMMAND>_<OPTION>, for every other option of a command"
 
 
 class _Lamp(Actor):
@@ -191,8 +191,9 @@ def public_names() -> str:
     )
     sections = {
         "Python": list_python_names(),
-        "Commands and their options": _list_commands(),
-        "JSON that is no message of callboard.admin.v1": _list_json_outputs(),
+        "Commands and their options, which for `serve` are also the configuration keys": _list_commands(),
+        "Environment variables": list_variables(),
+        "Output of -o json; the fields of callboard.admin.v1 messages are under Wire contracts": list_json_outputs(),
         "Metrics": testing.run(_list_metrics()),
         "Alerts": _find_all(r"alert: (\w+)", "../deploy/prometheus-rules.yml"),
         "HTTP paths": _find_all(r'add_get\("([\w/]+)"', "server/http.py"),
@@ -207,5 +208,6 @@ def public_names() -> str:
 
 
 if __name__ == "__main__":
+    logging.disable(logging.ERROR)  # the commands that it runs cancel a turn and remove a host
     LIST.write_text(public_names(), encoding="utf-8")
     print(f"wrote {LIST.relative_to(REPOSITORY)}")

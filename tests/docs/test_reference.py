@@ -3,20 +3,27 @@
 from __future__ import annotations
 
 import html
+import inspect
 import re
+import sys
+from collections.abc import Iterator
 from pathlib import Path
+from pkgutil import resolve_name
+from typing import Any, TypeVar, get_origin
 
 import click
 import pytest
 
 import callboard.host
 import callboard.testing
-from callboard.cli.main import MODULES, load_command
-from harness.tools.cli_reference import format_commands
-from harness.tools.docs import GUIDE, make
-from harness.tools.public_api import list_python_names
+from callboard.host import Host, MemoryStore, Router, SyncRouter
+from harness.tools.cli_reference import format_commands, load_commands
+from harness.tools.docs import GUIDE, REPOSITORY, make
+from harness.tools.public_api import list_public_parameters, list_python_names, list_variables
+from tests.support.cart import Cart
 
-PUBLIC = {re.split(r"[^\w.]", line)[0] for line in list_python_names()}
+LINES = list(list_python_names())
+PUBLIC = {re.split(r"[^\w.]", line)[0] for line in LINES}
 VARIABLES = {
     "host": "host.Host",
     "key": "host.OwnedKey",
@@ -25,6 +32,7 @@ VARIABLES = {
     "cluster": "testing.ActorTestCluster",
 }
 """The classes of the variables in the guide's examples."""
+HARNESS_VARIABLE = re.compile(r"CALLBOARD_(PYTHON|ETCD_\d|KUBE_)")
 
 
 def strip_tags(markup: str) -> str:
@@ -34,6 +42,75 @@ def strip_tags(markup: str) -> str:
 def test_every_export_is_listed() -> None:
     exported = {f"{each.__name__}.{name}" for each in (callboard.host, callboard.testing) for name in each.__all__}
     assert not exported - PUBLIC - {name.rpartition(".")[0] for name in PUBLIC}
+
+
+def list_annotations(path: str) -> Iterator[tuple[str, dict[str, Any]]]:
+    """Yield the annotations of a public name, each with the globals that define its words."""
+    owner, _, member = path.rpartition(".")
+    holder = resolve_name(owner)
+    described = getattr(holder, member, None)
+    described = getattr(described, "fget", described)
+    if annotation := inspect.get_annotations(holder).get(member):
+        yield (
+            getattr(annotation, "__forward_arg__", annotation),
+            vars(sys.modules[getattr(holder, "__module__", owner)]),
+        )
+    if inspect.isfunction(described) or (
+        inspect.isclass(described) and any(line.startswith(f"{path}(") for line in LINES)
+    ):
+        annotations = [each.annotation for each in list_public_parameters(described)]
+        annotations.append(inspect.signature(described).return_annotation)
+        scope = vars(sys.modules[described.__module__])
+        yield from ((each, scope) for each in annotations if isinstance(each, str))
+
+
+def is_public_type(word: str, scope: dict[str, Any]) -> bool:
+    """Return whether a word of an annotation names a public class, a type variable or something outside callboard."""
+    if word in {*callboard.host.__all__, *callboard.testing.__all__, "None"}:
+        return True
+    if word not in scope:  # imported only for type checkers
+        return word == "Collector"  # of prometheus_client
+    value = scope[word]
+    is_alias = get_origin(value) is not None
+    is_own = getattr(value, "__module__", "").startswith("callboard.") and not isinstance(value, TypeVar)
+    return not (is_alias or is_own)
+
+
+def test_public_signatures_have_only_public_types() -> None:
+    words = [
+        (path, word, scope)
+        for path in sorted(PUBLIC)
+        for annotation, scope in list_annotations(path)
+        for word in re.findall(r"(?<![\w.])[A-Z]\w*", annotation)
+    ]
+    assert ("callboard.host.Client.owner", "HostEntry") in [(path, word) for path, word, _ in words]
+    assert [(path, word) for path, word, scope in words if not is_public_type(word, scope)] == []
+
+
+def test_settings_are_keyword_only() -> None:
+    settings = [resolve_name(path) for path in PUBLIC if path.endswith(("Settings", "Limits"))]
+    kinds = {each.kind for kind in settings for each in inspect.signature(kind).parameters.values()}
+    assert kinds == {inspect.Parameter.KEYWORD_ONLY}
+
+
+def test_completion_shows_only_public_members() -> None:
+    host = Host(actors=[Cart], store=MemoryStore())
+    members = {
+        f"callboard.host.{type(each).__name__}.{name}"
+        for each in (host, host.client, Router(), SyncRouter())
+        for name in dir(each)
+        if not name.startswith("_")
+    }
+    assert not members - PUBLIC
+
+
+def test_every_documented_variable_is_listed() -> None:
+    files = [REPOSITORY / "README.md", *GUIDE.glob("*.md"), *(REPOSITORY / "impl" / "deploy").rglob("*.*")]
+    texts = [format_commands(), *(file.read_text() for file in files if file.suffix != ".pyc")]
+    texts += [inspect.getdoc(getattr(callboard.host, name)) or "" for name in callboard.host.__all__]
+    documented = set(re.findall(r"\bCALLBOARD_\w+", html.unescape("\n".join(texts))))
+    assert "CALLBOARD_LISTEN" in documented
+    assert not {name for name in documented if not HARNESS_VARIABLE.match(name)} - set(list_variables())
 
 
 def test_guide_uses_only_public_members() -> None:
@@ -47,9 +124,7 @@ def test_guide_uses_only_public_members() -> None:
 def test_every_command_and_option_is_listed() -> None:
     _, *parts = re.split(r"^#+ (.*)", strip_tags(format_commands()), flags=re.MULTILINE)
     sections = dict(zip(parts[::2], parts[1::2], strict=True))
-    commands = [(name, load_command(name)) for name in MODULES]
-    for name, command in commands:
-        commands += [(f"{name} {word}", inner) for word, inner in getattr(command, "commands", {}).items()]
+    for name, command in load_commands().items():
         text = sections[name].replace("[common options]", sections["Common options"])
         for option in command.params:
             if isinstance(option, click.Option) and not option.hidden:
@@ -73,4 +148,5 @@ def test_site_renders_names_signatures_and_examples(tmp_path: Path) -> None:
     assert [each for each in examples if "<p>" in each or "<pre" not in each] == []
     assert "Host(\n    *,\n    listen:" in strip_tags(entries["callboard.host.Host"])
     assert "    weight: int = 100,\n" in strip_tags(entries["callboard.host.HostSettings"])
+    assert not re.search(r"linger_ms|log_times|system:", strip_tags(pages)), "the reference shows internal parameters"
     assert "callboard drain [OPTIONS]" in strip_tags((site / "cli.html").read_text())
