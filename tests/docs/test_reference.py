@@ -44,7 +44,7 @@ def test_every_export_is_listed() -> None:
     assert not exported - PUBLIC - {name.rpartition(".")[0] for name in PUBLIC}
 
 
-def list_annotations(path: str) -> Iterator[tuple[str, dict[str, Any]]]:
+def list_annotations(path: str) -> Iterator[tuple[Any, dict[str, Any]]]:
     """Yield the annotations of a public name, each with the globals that define its words."""
     owner, _, member = path.rpartition(".")
     holder = resolve_name(owner)

@@ -64,13 +64,15 @@ def send_no_keepalives() -> None:
 
 def send_calls_twice() -> None:
     """A seeded bug: a client sends a call again although it has succeeded."""
-    call = host.Client._call  # noqa: SLF001
+    from callboard.host.client.invoker import Invoker
 
-    async def call_twice(self: host.Client, *arguments: Any) -> bytes:
+    call = Invoker._call  # noqa: SLF001
+
+    async def call_twice(self: Invoker, *arguments: Any) -> bytes:
         await call(self, *arguments)
         return await call(self, *arguments)
 
-    host.Client._call = call_twice  # type: ignore[method-assign,assignment]  # noqa: SLF001
+    Invoker._call = call_twice  # type: ignore[method-assign,assignment]  # noqa: SLF001
 
 
 if __name__ == "__main__":

@@ -90,7 +90,7 @@ class OneHost(Machine):
         assert self.not_run.isdisjoint(self.turns), (
             f"calls {self.not_run.intersection(self.turns)} ran despite a definite error"
         )
-        check_transactions(self.host.runtime)
+        check_transactions(self.host._runtime)
 
     async def end(self) -> None:
         await advance(600)

@@ -182,7 +182,7 @@ async def test_rollback_outlasts_a_commit_that_is_rejected_later() -> None:
     await machine.begin()
     machine.in_task("save")
     await settle()
-    (activation,) = machine.host.runtime.table
+    (activation,) = machine.host._runtime.table
     transaction = activation.transaction
     assert isinstance(transaction, ActivationTransaction)
     adding = await machine.host.begin(machine.host.actor(Ledger).add())

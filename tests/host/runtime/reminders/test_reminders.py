@@ -561,12 +561,12 @@ async def test_reminders_wait_silently_while_their_type_has_no_handler(
 ) -> None:
     first = hosts.add()
     await first.actor(Sleeper).remind("r", 1000)
-    await first.runtime.close()
+    await first._runtime.close()
     with monkeypatch.context() as release:
         release.delattr(Sleeper, "on_reminder")
         second = hosts.add()
         await advance(600_000)
-        await second.runtime.close()
+        await second._runtime.close()
     assert await hosts.list_stored_names() == ["r"]
     assert caplog.messages == []
     hosts.add()
