@@ -1,4 +1,7 @@
-"""Regression tests for product and simulator bugs that the simulator found."""
+"""Regression tests for product and simulator bugs that the simulator found.
+
+Each plan is written out, because a new kind of fault changes the plan that a seed draws.
+"""
 
 from __future__ import annotations
 
@@ -6,10 +9,12 @@ import pytest
 from attrs import evolve
 
 from callboard.consensus.pysyncobj_engine.options import CoreSettings
+from callboard.core.state.versions import Policy
+from callboard.testing.shared_log import LogTimes
 from harness.checkers.history import History, Note
 from harness.checkers.verdict import Verdict
 from harness.simulation.checkers.history import run_checkers
-from harness.simulation.plan import Fault, Plan, draw
+from harness.simulation.plan import LONG_TIMEOUTS, SLOPPY_CLOCKS, Fault, Plan
 from harness.simulation.run import run_plan
 from tests.support.plans import SMALL
 
@@ -33,11 +38,76 @@ def test_replica_restarts_after_disk_read_error() -> None:
 @pytest.mark.slow
 def test_no_host_is_removed_for_waiting_at_a_lost_replica() -> None:
     """A host must give up on an unresponsive replica before the failure timeout expires."""
+    plan = Plan(
+        seed=1048,
+        faults=(
+            Fault(8292, "cut_host", 535, 51461, 3141),
+            Fault(8667, "lose_replica", 159, 50050, 0),
+            Fault(8836, "freeze_replica", 345, 32770, 5972),
+            Fault(9547, "power_replica", 77, 37108, 2170),
+            Fault(10387, "die_writing", 286, 59615, 2204),
+            Fault(12906, "isolate_replica", 472, 51563, 3070),
+            Fault(13117, "power_replica", 686, 7163, 977),
+            Fault(13404, "slow_store", 315, 65467, 4752),
+        ),
+        duration_ms=16000,
+        policy=Policy.EVENTUAL,
+        hosts=5,
+        handoff=SLOPPY_CLOCKS,
+        clock_error_ppm=100000,
+        log=LogTimes(snapshot_entries=60),
+        embedded=CoreSettings(
+            election_min_ms=400,
+            election_max_ms=800,
+            heartbeat_ms=100,
+            fallback_ms=1000,
+            batch_bytes=5000,
+            snapshot_entries=12,
+            keep_entries=0,
+        ),
+        callers=2,
+        actors=3,
+        long_percent=40,
+        long_ms=1350,
+        resist_percent=30,
+        delay_ms=2,
+        cancel_percent=1,
+    )
     lines: list[str] = []
-    result = run_plan(draw(1048, embedded=True), say=lines.append)
+    result = run_plan(plan, say=lines.append)
     assert not result.violated, result.text
     after_faults = "\n".join(lines).partition(" healed ")[2]
     assert "stopped renewing its lease" not in after_faults
+
+
+@pytest.mark.slow
+def test_callers_drop_streams_after_cluster_reset() -> None:
+    """The cluster is reset, and two hosts receive each other's former incarnation numbers."""
+    plan = Plan(
+        seed=3501,
+        faults=(
+            Fault(5232, "reuse_address", 372, 56919, 5315),
+            Fault(5697, "restore_backup", 171, 57180, 2774),
+            Fault(5801, "reset_all", 220, 12481, 0),
+            Fault(5933, "ring", 242, 27175, 4258),
+            Fault(6058, "replace_host", 950, 52109, 4836),
+            Fault(6067, "restore_backup", 947, 44853, 638),
+            Fault(6163, "join", 196, 11737, 0),
+        ),
+        duration_ms=16000,
+        policy=Policy.EVENTUAL,
+        hosts=2,
+        handoff=evolve(LONG_TIMEOUTS, max_isolation_ms=3000),
+        clock_error_ppm=20000,
+        log=LogTimes(replies_lost_percent=0, snapshot_entries=60),
+        callers=2,
+        actors=20,
+        long_ms=1350,
+        resist_percent=5,
+        delay_ms=20,
+        cancel_percent=1,
+    )
+    assert_no_violation(plan)
 
 
 @pytest.mark.slow

@@ -38,13 +38,6 @@ def test_simulated_run_violates_no_property(seed: int) -> None:
 
 
 @pytest.mark.slow
-def test_callers_drop_streams_after_cluster_reset() -> None:
-    # With this seed, the cluster is reset and two hosts receive each other's former incarnation numbers.
-    result = run_seed(3501)
-    assert not result.violated, result.text
-
-
-@pytest.mark.slow
 def test_every_kind_of_redundant_work_is_detected() -> None:
     """The simulator's check for needless retries and reconnects must report each kind when faults provoke it."""
     faults = (
