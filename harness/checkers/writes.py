@@ -65,8 +65,10 @@ def check_writes(writes: Iterable[Write], stored: Mapping[str, Sequence[str]] | 
         by_actor[write.actor].append(write)
     findings: list[Finding] = []
     for actor, own in by_actor.items():
-        exact = [] if stored is None else list(_check_tokens(own, stored[actor]))
-        findings += exact or _check_counts(own)  # the counts would report the same anomalies again
+        found = list(_check_counts(own))
+        if stored is not None:  # report one anomaly once, by the check that describes it best
+            found = list(_check_tokens(own, stored[actor])) or found or list(_check_positions(own, stored[actor]))
+        findings += found
     return findings
 
 
@@ -79,6 +81,16 @@ def _check_tokens(writes: Sequence[Write], stored: Sequence[str]) -> Iterator[Fi
             yield Finding(Anomaly.REPEATED, write, f"holds the rejected call {write.token}")
         elif runs[write.token] > 1:
             yield Finding(Anomaly.REPEATED, write, f"holds call {write.token} {runs[write.token]} times")
+
+
+def _check_positions(writes: Sequence[Write], stored: Sequence[str]) -> Iterator[Finding]:
+    """Yield the first acknowledged write that is not where its count said. Later ones would share its cause."""
+    positions = {token: position for position, token in enumerate(stored, 1)}
+    for write in writes:
+        if write.outcome is Outcome.OK and (position := positions[write.token]) != write.count:
+            anomaly = Anomaly.LOST if position < write.count else Anomaly.REPEATED
+            yield Finding(anomaly, write, f"counted {write.count}, but holds call {write.token} at {position}")
+            return
 
 
 def _check_counts(writes: Sequence[Write]) -> Iterator[Finding]:

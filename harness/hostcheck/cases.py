@@ -235,7 +235,8 @@ async def retired_stream(trial: Trial, leader: Leader) -> None:
     stream = await trial.open()
     await _replace_cluster(trial, leader)
     late = await trial.call(OBSERVER, on=stream)
-    await trial.ends(late)
+    await trial.until(lambda: late.outcome or stream.last_call is not None, "a reply or `last_call`")
+    await trial.renewals()  # a call above `last_call` needs no reply, so allow time for a wrong one
     forbid(late.result, "a call on a stream of the first cluster ran in the second (Adopt)")
 
 

@@ -141,10 +141,10 @@ async def _collect_outputs(directory: Path) -> dict[str, str]:
                 for command, arguments in WITH_HOST.items():
                     await run(command, *arguments.split(), TIMEOUT, address=address)
         await run("backup", str(backup), TIMEOUT, address=address)
-    async with _run_replica(directory / "second") as address:
-        await run("restore", str(backup), TIMEOUT, address=address)
     # Only the backup of a retired group has every field, and only a cluster with a problem has a finding.
     retired = evolve(decode_state(backup.read_bytes()), successor=Successor("next", ("next:50005",)))
+    async with _run_replica(directory / "second") as address:
+        await run("restore", "-", TIMEOUT, address=address, stdin=encode_state(retired))
     await run("inspect", "-", stdin=encode_state(retired))
     await run("doctor")
     return outputs

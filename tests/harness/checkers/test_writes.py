@@ -61,5 +61,10 @@ def test_tokens_reveal_what_a_call_in_doubt_hides(stored: list[str], anomaly: An
     assert [(each.anomaly, each.write.token) for each in check_writes(writes, {"a": stored})] == [(anomaly, "t1")]
 
 
+def test_a_counted_call_in_doubt_must_stay_stored() -> None:
+    (finding,) = check_writes(make_writes(Outcome.INFO, 2, 3), {"a": ["t1", "t2"]})
+    assert finding.anomaly is Anomaly.LOST
+
+
 def test_counts_are_checked_even_if_the_tokens_are_right() -> None:
     assert check_writes(make_writes(1, 1), {"a": ["t0", "t1"]})
