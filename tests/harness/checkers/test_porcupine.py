@@ -125,5 +125,5 @@ def test_missing_go_toolchain_is_reported_without_failing_the_run(
     monkeypatch.setenv("PATH", str(tmp_path))
     result = recheck(tmp_path / HISTORY, [], 1)
     assert result.verdict is Verdict.NOT_EXERCISED
-    assert "install Go" in result.explanation[0]
+    assert "harness/setup.sh faults" in result.explanation[0]
     assert RunReport(tmp_path, SCHEDULED, History(), [result], []).passed
