@@ -56,10 +56,12 @@ def ignore_peers() -> None:
 
 
 def send_no_keepalives() -> None:
-    """A seeded bug: idle call streams carry no packets."""
+    """A seeded bug: idle call streams carry no packets, and are used again however long they were idle."""
+    from callboard.host.client import pool
     from callboard.transport import dialer
 
     dialer.KEEPALIVE_S = 3600
+    pool.IDLE_MS = 3_600_000
 
 
 def send_calls_twice() -> None:
