@@ -61,6 +61,17 @@ def _format_without_parsing(record: logging.LogRecord) -> bool:
     return True
 
 
+def _is_not_stream_reset(record: logging.LogRecord) -> bool:
+    """Drop asyncio's log of a stream that was reset while nobody awaited `wait_closed`.
+
+    asyncio means to suppress it, but fails if the garbage collector finalizes the future before its protocol. That
+    happens during some later test, which would find the record in its `caplog`.
+    """
+    is_reset = record.exc_info is not None and isinstance(record.exc_info[1], ConnectionResetError)
+    return not (is_reset and record.getMessage().startswith("Future exception was never retrieved"))
+
+
+logging.getLogger("asyncio").addFilter(_is_not_stream_reset)
 logging.getLogger("asyncio").addFilter(_format_without_parsing)
 
 

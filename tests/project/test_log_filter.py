@@ -1,6 +1,6 @@
-"""Tests the log filter in conftest.py.
+"""Tests the log filters in conftest.py.
 
-Without the filter, `ast.parse` fails on Python 3.11.2 if garbage collection logs a failed task during the parse.
+Without one of them, `ast.parse` fails on Python 3.11.2 if garbage collection logs a failed task during the parse.
 """
 
 from __future__ import annotations
@@ -26,3 +26,11 @@ def test_logging_a_task_error_does_not_break_a_running_ast_parse(caplog: pytest.
     ast.parse("x = 1\n" * gc.get_threshold()[0])
     gc.collect()
     assert 'raise LookupError("left behind", task)' in caplog.text
+
+
+@pytest.mark.parametrize(("error", "is_logged"), [(ConnectionResetError, False), (LookupError, True)])
+async def test_only_the_reset_of_a_stream_is_dropped(
+    error: type[Exception], is_logged: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    asyncio.get_running_loop().create_future().set_exception(error("left behind"))
+    assert ("left behind" in caplog.text) == is_logged

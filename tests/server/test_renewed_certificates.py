@@ -30,13 +30,9 @@ async def serves_https(port: int, context: ssl.SSLContext) -> bool:
     """Return whether an HTTPS request to this port succeeds with the given TLS context."""
     try:
         reader, writer = await asyncio.open_connection("127.0.0.1", port, ssl=context)
-        try:
-            writer.write(b"GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n")
-            line = await reader.readline()
-        finally:
-            writer.transport.abort()
-            with suppress(OSError):  # otherwise the garbage collector logs a reset, during some later test
-                await writer.wait_closed()
+        writer.write(b"GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n")
+        line = await reader.readline()
+        writer.transport.abort()
     except OSError:
         return False
     return b" 200 " in line
@@ -174,7 +170,7 @@ def test_renewed_certificate_with_a_different_identity_is_ignored(
     former = certificates.current()
     ca.write(tmp_path, other)
     assert certificates.current() is certificates.current() is former
-    (record,) = [each for each in caplog.records if each.name.startswith("callboard.")]
+    (record,) = caplog.records
     assert str(other) in record.getMessage()
     files = ca.write(tmp_path, own)
     assert certificates.current().certificate == files.certificate.read_bytes()
