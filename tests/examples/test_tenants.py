@@ -67,8 +67,9 @@ async def service(tmp_path: Path, database_server: PostgresServer) -> AsyncItera
         "CALLBOARD_TLS_KEY_FILE": str(tls.key),
     }
     command = [sys.executable, "-m", "uvicorn", "tenants:app", f"--app-dir={EXAMPLES / 'tenants'}", "--workers=3"]
-    # By default, uvicorn would kill the paused worker before its late write.
-    command += [f"--port={lease.ports[0]}", "--loop=uvloop", "--no-access-log", "--timeout-worker-healthcheck=300"]
+    # By default, uvicorn would kill the paused worker before its late write. The timeout must also stay well below
+    # that of `wait_until`: if a kill interrupts a health check, uvicorn waits it out before it starts a replacement.
+    command += [f"--port={lease.ports[0]}", "--loop=uvloop", "--no-access-log", "--timeout-worker-healthcheck=120"]
     uvicorn = Process("uvicorn", command, tmp_path / "uvicorn.log", environment)
     async with AsyncExitStack() as stack:
         stack.callback(lease.release)

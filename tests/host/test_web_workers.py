@@ -92,6 +92,8 @@ async def test_guide_application_survives_killed_worker(tmp_path: Path, ip: str)
             victim, _ = await list_members()
             os.kill(victim["host"]["process_id"], signal.SIGKILL)
             await until(lambda: victim["name"] not in replica.state.host_namespaces["default"].members, "it is removed")
+            # If the kill interrupts a health check, uvicorn starts a replacement only when that check times out.
+            await until(is_settled, "a new worker has taken its share")
             await wait_for_findings([address], 0)
             assert f"{victim['name']} was replaced" in (await callboard(replica, "members")).stdout
             assert {await fetch(f"{web}/pages/{page}", "POST") for page in range(30)} == {(200, "2")}
