@@ -21,6 +21,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import NoReturn
 
+import click
 from attrs import evolve, frozen
 
 from callboard.core.state.versions import Policy
@@ -151,7 +152,10 @@ def marked_tests(bug: Bug, _limits: Limits) -> Finding:
 def _passes(test: str) -> bool:
     command = [sys.executable, "-m", "pytest", "-q", "--hypothesis-seed=0", test]
     # With CI set, a test that lacks a program fails. If it were skipped, the bug would count as caught.
-    result = subprocess.run(command, cwd=ROOT, env=os.environ | {"CI": "1"}, capture_output=True, check=False)
+    environment = os.environ | {"CI": "1"}
+    result = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, check=False)
+    if result.returncode:
+        click.echo(result.stdout + result.stderr, err=True)  # the failure may not happen again
     return result.returncode == 0
 
 
