@@ -21,7 +21,7 @@ from callboard.consensus.pysyncobj_engine.settings import PysyncobjSettings
 from callboard.core.state.records import Successor
 from callboard.core.state.slot_records import HandoffSettings
 from callboard.core.state.snapshot import decode_state, encode_state
-from callboard.host import Actor, CallError, CallSettings, Host, HostSettings, SqliteStore, method
+from callboard.host import Actor, CallSettings, Host, HostSettings, SqliteStore, method
 from callboard.protos.generated import admin_pb2
 from callboard.server.replica import Replica
 from callboard.server.settings import HostServiceSettings, ServerSettings
@@ -136,8 +136,7 @@ async def _collect_outputs(directory: Path) -> dict[str, str]:
             await anext(glowing)
             async with make_host("h2", address):
                 await cancel_moved_turn(address)
-                with suppress(CallError):
-                    await anext(glowing)
+                await glowing.aclose()  # `cancel` takes effect only at the next renewal, which can be minutes away
                 for command, arguments in WITH_HOST.items():
                     await run(command, *arguments.split(), TIMEOUT, address=address)
         await run("backup", str(backup), TIMEOUT, address=address)
