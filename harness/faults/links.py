@@ -64,6 +64,10 @@ class Link:
         """Apply one of toxiproxy's toxics to open and new connections, until the heal."""
         for stream in streams:
             self.proxy.add_toxic(type=toxic, stream=stream, attributes=attributes)
+            if toxic in BUFFERING_TOXICS:
+                # Toxiproxy 2.3 deadlocks if the heal updates a toxic whose output is blocked by a connection that has
+                # just broken. An inactive latency toxic has a queue, which takes that output.
+                self.proxy.add_toxic(type="latency", name=f"{toxic}_queue_{stream}", stream=stream, toxicity=0.0)
 
     def silence(self, streams: Iterable[str] = BOTH_WAYS) -> None:
         """Make the link a black hole: drop all data and hold back connection closes.
@@ -165,7 +169,7 @@ def _flush_toxics() -> None:
         f"/proxies/{name}/toxics/{toxic['name']}"
         for name, proxy in api.get("/proxies").json().items()
         for toxic in proxy["toxics"]
-        if toxic["type"] in BUFFERING_TOXICS
+        if toxic["type"] in BUFFERING_TOXICS and toxic["toxicity"]
     ]
     for path in paths:
         api.post(path, json={"toxicity": 0})
