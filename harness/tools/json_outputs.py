@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import shlex
-from collections.abc import AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -60,7 +60,7 @@ class Lamp(Actor):
         await self.context.remind("off", due_ms=3_600_000)
 
     @method
-    async def glow(self) -> AsyncIterator[bool]:
+    async def glow(self) -> AsyncGenerator[bool, None]:
         """Report that the turn has begun, and run until it is cancelled."""
         yield True
         await asyncio.Event().wait()

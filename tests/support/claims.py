@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Generator, Sequence
+from collections.abc import Generator
 from functools import wraps
 from pathlib import Path
 from typing import Any
@@ -12,9 +12,9 @@ import pytest
 from attrs import evolve
 
 
-def catching(bug: str, *values: object, marks: Sequence[pytest.MarkDecorator] = ()) -> Any:
+def catching(bug: str, *values: object) -> Any:
     """Return a marked case for a parametrized test whose first parameter is the name of a seeded bug."""
-    return pytest.param(bug, *values, marks=[pytest.mark.catches(bug), *marks], id=bug)
+    return pytest.param(bug, *values, marks=pytest.mark.catches(bug), id=bug)
 
 
 def list_claimed_bugs(item: pytest.Item) -> list[str]:

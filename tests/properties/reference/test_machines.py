@@ -6,8 +6,6 @@ output (`--hypothesis-seed`).
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
 import pytest
 from hypothesis import settings
 
@@ -34,17 +32,7 @@ def test_random_protocol_runs_match_the_reference_model(name: str) -> None:
             raise
 
 
-def bugs() -> Iterator[object]:
-    """Yield the seeded bugs as parameters. A bug is slow if earlier ones cover its detector and properties."""
-    covered = set[tuple[object, str]]()
-    for name, bug in BUGS.items():
-        if detector := find_machine(bug) or find_walk(bug):
-            violated = {(detector, each) for each in bug.properties}
-            yield catching(name, marks=[pytest.mark.slow] * (violated <= covered))
-            if len(violated) == 1:  # of several properties, the detector may report any
-                covered |= violated
-
-
-@pytest.mark.parametrize("name", list(bugs()))
+@pytest.mark.slow
+@pytest.mark.parametrize("name", [catching(name) for name, bug in BUGS.items() if find_machine(bug) or find_walk(bug)])
 def test_seeded_bug_is_found(name: str) -> None:
     assert reproduces(BUGS[name]) or find_example(BUGS[name]) is not None
