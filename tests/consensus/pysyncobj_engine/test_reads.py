@@ -14,3 +14,16 @@ def test_new_reads_wait_until_the_previous_noop_entry_commits() -> None:
     reads.on_committed(4)
     reads.add(raft_reads.ReadTicket(Mock()))
     assert not reads.attach(None, 6)
+
+
+def test_follower_read_waits_until_the_confirmed_entry_is_applied() -> None:
+    reads = raft_reads.LinearizableReads(retry_s=1, last_number=0)
+    outcomes: list[object] = []
+    reads.add(raft_reads.ReadTicket(outcomes.append))
+    request = reads.ask_leader(now=0)
+    assert request is not None
+    reads.on_confirmed(request.number, index=7)
+    reads.on_applied(6)
+    assert outcomes == []
+    reads.on_applied(7)
+    assert outcomes == [7]

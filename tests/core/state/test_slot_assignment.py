@@ -49,6 +49,14 @@ def test_assignments_match_the_golden_file() -> None:
     assert len(blocks) == 40
 
 
+def test_cordoned_host_keeps_its_share_beside_a_drained_host() -> None:
+    """A drained host takes no slots, so it must not count when the shares are computed."""
+    hosts = [parse_candidate("1:1"), parse_candidate("2:1")]
+    before = assign(empty_table(SLOTS), hosts, 1, {}, joined=True)
+    marked = [parse_candidate("1:1"), parse_candidate("2:1c"), parse_candidate("3:1d")]
+    assert assign(before, marked, 2, {}, joined=False) == before
+
+
 def join_and_check(before: SlotTable, hosts: Sequence[Candidate]) -> SlotTable:
     """Return the table after the last of `hosts` has joined."""
     after, newcomer = assign(before, hosts, 1, {}, joined=True), hosts[-1]
