@@ -5,6 +5,7 @@ The exit code is 1 if a property is violated. With --bug, it is 1 if the bug is 
 
 from __future__ import annotations
 
+import itertools
 import os
 import random
 import sys
@@ -18,7 +19,7 @@ from callboard.cli.types import DurationMs
 from harness.seeded_bugs import BUGS
 from tests.properties.cluster.shrink import replay
 from tests.properties.reference.machines import find_machine, find_walk
-from tests.properties.search import MACHINES, NAMES, search
+from tests.properties.search import MACHINES, NAMES, plan_searches, search
 from tests.seeded_bugs.claims import collect_claims
 
 BUG_SEARCH_MS = 300_000
@@ -55,7 +56,12 @@ def _choose_machine(bug: str) -> str:
 
 @click.command(help=__doc__)
 @click.argument("names", nargs=-1, type=click.Choice(["list", *NAMES]), metavar="[list|MACHINE]...")
-@click.option("--time", "time_ms", type=DurationMs(), help="Keep searching for this long.  [default: 5m with --bug]")
+@click.option(
+    "--time",
+    "time_ms",
+    type=DurationMs(),
+    help="Keep searching for this long.  [default: 1m for handoff and one batch of each other search; 5m with --bug]",
+)
 @click.option("--bug", metavar="NAME", help="Inject this seeded bug.")
 @click.option("--seed", type=int, default=lambda: random.randrange(10**6), help="The first seed.  [default: random]")
 @click.option("--jobs", type=click.IntRange(1), default=os.cpu_count(), help="Processes.  [default: one per core]")
@@ -71,7 +77,8 @@ def main(*, names: Sequence[str], time_ms: int | None, bug: str | None, seed: in
     totals, cpu_s = {name: Counter[str]() for name in names or NAMES}, 0.0
     reached = Counter[str]()
     click.echo(f"Searching: {', '.join(totals)}")
-    for name, batch_seed, batch in search(list(totals), seed, time_ms or 0, jobs, bug):
+    searches = (search(group, seed, group_ms, jobs, bug) for group, group_ms in plan_searches(list(totals), time_ms))
+    for name, batch_seed, batch in itertools.chain.from_iterable(searches):
         totals[name].update(batch.counts)
         reached.update(batch.reached)
         cpu_s += batch.search_s

@@ -6,7 +6,7 @@ from hypothesis import assume, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, rule
 
-from tests.properties.search import run_batch
+from tests.properties.search import plan_searches, run_batch
 
 
 def test_counting_continues_after_a_failed_assumption() -> None:
@@ -19,3 +19,10 @@ def test_counting_continues_after_a_failed_assumption() -> None:
     batch = run_batch(Machine, 1, print, examples=10)
     assert not batch.failure
     assert batch.counts["examples"] >= 10
+
+
+def test_handoff_walk_runs_first_and_for_a_minute_unless_a_time_is_given() -> None:
+    assert plan_searches(["cluster", "handoff"], None) == [(["handoff"], 60_000), (["cluster"], 0)]
+    assert plan_searches(["handoff"], None) == [(["handoff"], 60_000)]
+    assert plan_searches(["cluster"], None) == [(["cluster"], 0)]
+    assert plan_searches(["cluster", "handoff"], 5000) == [(["cluster", "handoff"], 5000)]

@@ -37,6 +37,10 @@ def shrink(
     """Return fewer and simpler steps that violate the same property, and their violation."""
     steps, attempt = tuple(map(_format_step, steps)), cache(replay)
     say(f"{violation.name} is violated after {len(steps)} steps; shrinking")
+    idle = (steps[0].replace(", busy=True", ""), *steps[1:])
+    if idle != steps and (found := attempt(idle)) and found.name == violation.name:
+        steps = idle
+        violation = found
     size = len(steps)
     while size:
         before = len(steps)
@@ -55,12 +59,15 @@ def shrink(
 
 
 def _format_step(step: str) -> str:
-    """Order the arguments as in the rule's signature, and drop the name of a leading string."""
+    """Order the arguments as in the rule's signature. Drop defaults, and the name of a leading string."""
     call = ast.parse(step, mode="eval").body
     assert isinstance(call, ast.Call)
     rule = ast.unparse(call.func).removeprefix("state.")
     values = {each.arg: ast.literal_eval(each.value) for each in call.keywords}
-    _, *names = inspect.signature(getattr(ClusterMachine, rule)).parameters
+    _, *parameters = inspect.signature(getattr(ClusterMachine, rule)).parameters.values()
+    names = [
+        parameter.name for parameter in parameters if values.get(parameter.name, parameter.default) != parameter.default
+    ]
     arguments = [f"{name}={values[name]!r}" for name in names]
     if isinstance(values[names[0]], str):
         arguments[0] = repr(values[names[0]])
