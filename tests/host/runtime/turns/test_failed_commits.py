@@ -1,0 +1,186 @@
+"""A failed commit neither repeats a reminder's change nor undoes a deletion, even if turns overlap."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from contextlib import suppress
+from typing import Any
+
+import pytest
+
+from callboard.host import Actor, CallError, Commit, MemoryStore, StoreError, StoreUnavailableError, method, persistent
+from callboard.host.stores.base import Reminder
+from callboard.testing import ActorTestCluster
+
+pytestmark = pytest.mark.virtual_time
+
+
+class Account(Actor):
+    cents = persistent(int)
+
+    @method
+    async def open(self, cents: int = 0, due_ms: int = 1000, period_ms: int | None = None) -> None:
+        self.cents = cents
+        await self.context.remind("interest", due_ms=due_ms, period_ms=period_ms)
+
+    async def on_reminder(self, name: str, payload: bytes) -> None:
+        await asyncio.sleep(0.5)
+        self.cents += 100
+        if self.cents == 300:
+            await self.context.delete()
+
+    @method
+    async def close(self) -> None:
+        await self.context.delete()
+
+    @method(interleave=True)
+    async def read(self, wait_s: float = 0) -> int:
+        await asyncio.sleep(wait_s)
+        return self.cents
+
+    @method(interleave=True)
+    async def remind_later(self) -> None:
+        await self.context.remind("later", due_ms=10**9)
+
+    @method(interleave=True)
+    async def watch(self) -> AsyncIterator[int]:
+        while self.cents == 0:
+            yield 0
+            await asyncio.sleep(0.3)
+        yield self.cents
+
+
+class FailingStore(MemoryStore):
+    """Applies one entry of `faults` to each commit that `selects` accepts: "fails" or "loses response"."""
+
+    def __init__(self, selects: Callable[[Commit], bool], *faults: str) -> None:
+        super().__init__()
+        self.selects = selects
+        self.faults = list(faults)
+
+    async def commit(self, commit: Commit) -> int:
+        if not (self.faults and self.selects(commit)):
+            return await super().commit(commit)
+        if self.faults.pop(0) == "loses response":
+            await super().commit(commit)
+        raise StoreUnavailableError("connection reset")
+
+
+def completes(commit: Commit) -> bool:
+    return any(change.if_token is not None for change in commit.reminders)
+
+
+def start_reads(account: Account, *waits_s: float) -> asyncio.Future[Any]:
+    return asyncio.gather(*map(account.read, waits_s), return_exceptions=True)
+
+
+@pytest.mark.parametrize("period_ms", [None, 10**9])
+async def test_read_that_saves_a_handlers_change_completes_its_reminder(period_ms: int | None) -> None:
+    store = FailingStore(completes, "fails")
+    async with ActorTestCluster([Account], hosts=2, store=store) as cluster:
+        account = cluster.client.actor(Account, "a")
+        await account.open(period_ms=period_ms)
+        await cluster.until(lambda: not store.faults)
+        assert await account.read() == 100
+        await cluster.kill(cluster.owner(Account, "a"))
+        await cluster.advance(30_000)
+        assert await account.read() == 100
+
+
+async def test_reminder_whose_response_was_lost_during_an_overlap_runs_once() -> None:
+    store = FailingStore(lambda commit: bool(commit.reminders), "loses response")
+    async with ActorTestCluster([Account], store=store) as cluster:
+        account = cluster.client.actor(Account, "a")
+        reads = start_reads(account, 3)
+        await cluster.advance(100)
+        with pytest.raises(CallError, match="connection reset"):
+            await account.open()
+        await reads
+        await cluster.advance(10_000)
+        assert await account.read() == 100
+
+
+async def test_completion_that_fails_during_a_move_takes_the_change_with_it() -> None:
+    async with ActorTestCluster([Account], hosts=2, store=FailingStore(completes, "fails")) as cluster:
+        account = cluster.client.actor(Account, "a")
+        await account.open()
+        reads = start_reads(account, 3)
+        await cluster.advance(1100)
+        await cluster.stop(cluster.owner(Account, "a"))
+        await reads
+        await cluster.advance(30_000)
+        assert await account.read() == 100
+
+
+async def test_subscription_outlasts_a_brief_store_outage() -> None:
+    store = FailingStore(completes, "fails")
+    async with ActorTestCluster([Account], store=store) as cluster:
+        account = cluster.client.actor(Account, "a")
+        await account.open()
+        assert [cents async for cents in account.watch()][-1] == 100
+        assert not store.faults
+
+
+async def test_commit_that_is_queued_before_a_handlers_deletion_makes_that_deletion() -> None:
+    """If it saved 300 cents without the deletion, the next attempt would count past them."""
+    commits = []
+
+    class SlowStore(MemoryStore):
+        async def commit(self, commit: Commit) -> int:
+            await asyncio.sleep(0.4)
+            commits.append(commit)
+            return await super().commit(commit)
+
+    async with ActorTestCluster([Account], store=SlowStore()) as cluster:
+        account = cluster.client.actor(Account, "a")
+        await account.open(200)
+        await cluster.advance(800)  # the handler has run for 200 of its 500 ms
+        await asyncio.gather(account.remind_later(), account.read(0.1))
+        await cluster.advance(1000)
+    assert [(commit.value is not None, commit.delete) for commit in commits[1:]] == [(False, False), (False, True)]
+
+
+@pytest.mark.parametrize("faults", [["loses response"], ["loses response", "fails"]])
+async def test_read_does_not_undo_a_deletion_whose_response_was_lost(faults: list[str]) -> None:
+    async with ActorTestCluster([Account], store=FailingStore(lambda commit: commit.delete, *faults)) as cluster:
+        account = cluster.client.actor(Account, "a")
+        await account.open(5000, due_ms=10**9)
+        reads = start_reads(account, 1, 2)
+        await cluster.advance(100)
+        with pytest.raises(CallError, match="connection reset"):
+            await account.close()
+        await reads
+        assert await account.read() == 0
+
+
+async def test_deleted_reminder_does_not_run_after_a_late_deletion() -> None:
+    class LateStore(MemoryStore):
+        """Fails all commits for a second from a deletion on, and applies that once a delivery records its attempt."""
+
+        late: Commit | None = None
+        until_s = 0.0
+
+        async def commit(self, commit: Commit) -> int:
+            now_s = asyncio.get_running_loop().time()
+            if commit.delete and self.late is None:
+                self.late = commit
+                self.until_s = now_s + 1
+            if now_s < self.until_s:
+                raise StoreUnavailableError("timed out")
+            return await super().commit(commit)
+
+        async def save_reminder(self, reminder: Reminder, *, fence: int, replaces: str | None = None) -> bool:
+            is_written = await super().save_reminder(reminder, fence=fence, replaces=replaces)
+            if self.late is not None:
+                with suppress(StoreError):
+                    await super().commit(self.late)
+            return is_written
+
+    async with ActorTestCluster([Account], store=LateStore()) as cluster:
+        account = cluster.client.actor(Account, "a")
+        await account.open(5000, due_ms=5000)
+        with pytest.raises(CallError, match="timed out"):
+            await account.close()
+        await cluster.advance(10_000)
+        assert await account.read() in {0, 5100}
