@@ -12,6 +12,7 @@ import pytest
 from callboard.host import Actor, CallError, Commit, MemoryStore, StoreError, StoreUnavailableError, method, persistent
 from callboard.host.stores.base import Reminder
 from callboard.testing import ActorTestCluster
+from harness.seeded_bugs import BUGS, inject_bug
 
 pytestmark = pytest.mark.virtual_time
 
@@ -155,6 +156,16 @@ async def test_read_does_not_undo_a_deletion_whose_response_was_lost(faults: lis
 
 
 async def test_deleted_reminder_does_not_run_after_a_late_deletion() -> None:
+    assert await read_after_late_deletion() in {0, 5100}
+
+
+@pytest.mark.catches("deliveries_ignore_late_commits")
+async def test_reminder_that_runs_after_its_deletion_is_detected() -> None:
+    with inject_bug(BUGS["deliveries_ignore_late_commits"]):
+        assert await read_after_late_deletion() == 100
+
+
+async def read_after_late_deletion() -> int:
     class LateStore(MemoryStore):
         """Fails all commits for a second from a deletion on, and applies that once a delivery records its attempt."""
 
@@ -183,4 +194,4 @@ async def test_deleted_reminder_does_not_run_after_a_late_deletion() -> None:
         with pytest.raises(CallError, match="timed out"):
             await account.close()
         await cluster.advance(10_000)
-        assert await account.read() in {0, 5100}
+        return await account.read()
