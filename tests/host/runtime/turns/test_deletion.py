@@ -7,7 +7,7 @@ from itertools import product
 
 import pytest
 
-from callboard.host import Actor, method, persistent
+from callboard.host import Actor, StoreError, method, persistent
 from callboard.testing import ActorTestCluster
 
 pytestmark = pytest.mark.virtual_time
@@ -65,6 +65,29 @@ async def test_background_task_cannot_delete_its_actor() -> None:
         await cluster.client.actor(Expiring, "a").add(2, 0)
         assert await cluster.client.actor(Expiring, "a").get() == ["tea"]
     assert "only in a turn" in errors[0]
+
+
+async def test_background_task_cannot_save_while_its_deleted_actor_deactivates() -> None:
+    errors = []
+
+    class Saving(Cart):
+        async def on_activate(self) -> None:
+            self.context.start_task(self.save_when_cancelled())
+
+        async def save_when_cancelled(self) -> None:
+            try:
+                await asyncio.Event().wait()
+            finally:
+                self.items.append("late")
+                try:
+                    await self.context.save_state()
+                except StoreError as error:
+                    errors.append(str(error))
+
+    async with ActorTestCluster([Saving]) as cluster:
+        await cluster.client.actor(Saving, "a").delete_if_empty(1, 0)
+        await cluster.advance(100)
+    assert errors == ["default/Saving/a was deleted by another turn, so these changes were not saved"]
 
 
 async def test_acknowledged_change_survives_concurrent_delete() -> None:
