@@ -47,6 +47,12 @@ def pacing_never_corrects(patched: pytest.MonkeyPatch) -> None:
 
 
 @bug()
+def pacing_forgets_during_a_stall(patched: pytest.MonkeyPatch) -> None:
+    """While a dependency hangs, an overloaded host takes its idle CPU for spare capacity and starts its backlog."""
+    patched.setattr(Pace, "may_be_stalled", lambda _self, _since_ms: False)
+
+
+@bug()
 def any_two_locations_are_copies(patched: pytest.MonkeyPatch) -> None:
     """The leader reports copies of a store without waiting out a restart of its database."""
     find = CopyDetector._find_overlapping

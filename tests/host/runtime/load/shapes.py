@@ -8,7 +8,7 @@ import random
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import aclosing
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, ClassVar, TypeVar
 
 from callboard.host import Actor, CallError, Commit, MemoryStore, method, persistent
 from callboard.testing import ActorTestCluster
@@ -76,6 +76,18 @@ class Loader(Actor):
         pass
 
 
+class Fetcher(Actor):
+    """Queries a dependency, which hangs while `is_up` is not set."""
+
+    is_up: ClassVar[asyncio.Event]
+
+    @method
+    async def fetch(self, cpu_ms: int) -> None:
+        await asyncio.sleep(0.1)
+        await self.is_up.wait()
+        compute(cpu_ms)
+
+
 class Room(Actor):
     async def on_activate(self) -> None:
         self.posted = asyncio.Event()
@@ -101,7 +113,7 @@ class Neighbor(Worker):
 
 WORKERS: list[type[Worker]] = [type(f"Worker{number}", (Worker,), {}) for number in range(12)]
 """Separate actor types, so that each has its own flow and pace."""
-ACTORS: list[type[Actor]] = [Worker, Saver, Loader, Room, Neighbor, *WORKERS]
+ACTORS: list[type[Actor]] = [Worker, Saver, Loader, Fetcher, Room, Neighbor, *WORKERS]
 
 
 class SlowStore(MemoryStore):
@@ -305,6 +317,18 @@ async def slow_store(load: Load) -> float:
     loop.call_later(8, setattr, load.cluster.store, "commit_ms", 200)
     loop.call_later(20, setattr, load.cluster.store, "commit_ms", 0)
     return await uneven(load, saves=True)
+
+
+async def stall(load: Load) -> float:
+    """A dependency hangs during an overload. The CPU idles, but the calls that start meanwhile will compute later."""
+    Fetcher.is_up = asyncio.Event()
+    Fetcher.is_up.set()
+    loop = asyncio.get_running_loop()
+    loop.call_later(8, Fetcher.is_up.clear)
+    loop.call_later(20, Fetcher.is_up.set)
+    ends_s = now() + 30
+    await load.offer(20, 30, lambda: load.actor(Fetcher).fetch(100))
+    return load.count_served(ends_s) / (10 * 30)
 
 
 async def busy_loop(load: Load) -> float:

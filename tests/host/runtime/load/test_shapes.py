@@ -24,6 +24,7 @@ pytestmark = [pytest.mark.virtual_time, pytest.mark.slow]
 
 SEED = int(os.environ.get("SHAPES_SEED", "1"))
 ALL = None
+STALL = "2x, a dependency hangs for 12 s"
 streams = partial(steady, wait_ms=1000, cpu_ms=20, steps=20, streams=True)
 
 SHAPES: dict[str, tuple[Callable[[Load], Awaitable[float | None]], float | None]] = {
@@ -67,6 +68,7 @@ SHAPES: dict[str, tuple[Callable[[Load], Awaitable[float | None]], float | None]
     "3x, twelve methods": (partial(steady, factor=3, cpu_ms=100, methods=12), 0.87),
     "3x, 300 ms": (partial(steady, factor=3, cpu_ms=300), 0.8),
     "3x, streams": (partial(streams, factor=3), 0.9),
+    STALL: (shapes.stall, 0.4),
 }
 
 
@@ -82,16 +84,23 @@ async def test_load_is_shed_only_above_capacity(name: str) -> None:
         unknown = sum(not each.definite for each in load.errors)
         print(f"\n{name}: served {len(load.served_s)}, failed {len(load.errors)}, unknown {unknown}, {goodput=:.2f}")
         await cluster.advance(15_000)  # the callers may have given up on a host that is still blocked
-        assert "lease" not in cluster.hosts["host-1"]._runtime.stats.deactivations
+        assert "lease" not in cluster.hosts["host-1"]._runtime.stats.deactivations, "the host lost its lease"
     assert not light.errors
     if goodput_min is None:
         assert not load.errors, "a healthy host lost calls"
     else:
         assert goodput >= goodput_min
-        assert unknown < 0.01 * (len(load.served_s) + len(load.errors))
+        if name != STALL:  # the calls that wait for a hung dependency must time out
+            assert unknown < 0.01 * (len(load.served_s) + len(load.errors))
 
 
 @pytest.mark.catches("pacing_never_corrects")
 async def test_stale_estimate_is_detected() -> None:
     with inject_bug(BUGS["pacing_never_corrects"]), pytest.raises(AssertionError, match="a healthy host lost calls"):
         await test_load_is_shed_only_above_capacity("20 slow calls")
+
+
+@pytest.mark.catches("pacing_forgets_during_a_stall")
+async def test_forgotten_estimate_is_detected() -> None:
+    with inject_bug(BUGS["pacing_forgets_during_a_stall"]), pytest.raises(AssertionError, match="lost its lease"):
+        await test_load_is_shed_only_above_capacity(STALL)
