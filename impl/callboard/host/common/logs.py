@@ -13,7 +13,7 @@ from attrs import define, field
 
 from callboard.host.common.errors import GrantLostError, StaleFenceError, StoreUnavailableError, VersionConflictError
 from callboard.host.common.remote_errors import format_traceback, trim_traceback
-from callboard.util.log_throttle import RejectionThrottle
+from callboard.util.log_throttle import LogThrottle, RejectionThrottle
 from callboard.util.stderr import write_stderr
 
 RECORDS_PER_MINUTE = 60
@@ -85,6 +85,7 @@ class TurnWarnings:
     _outages: RejectionThrottle = field(init=False, factory=RejectionThrottle)
     _idle_types: set[str] = field(init=False, factory=set)
     """The actor types whose tasks the idle timeout has cancelled in this minute."""
+    _moves: LogThrottle = field(init=False, factory=lambda: LogThrottle(after_s=0))
 
     def log_failure(self, turn: str, error: BaseException, *, reaches_caller: bool) -> None:
         """Log the exception that ended a turn. It is an error if no caller can handle it, and otherwise a warning.
@@ -110,6 +111,11 @@ class TurnWarnings:
         if actor_type not in self._idle_types:
             self._idle_types.add(actor_type)
             self.warn("the idle timeout cancels a running background task", task=task)
+
+    def log_move_cancellation(self, task: str) -> None:
+        """Log that a move cancels a task. A deploy does so to all actors of a host, so log it once a minute."""
+        if self._moves.record_failure(asyncio.get_running_loop().time()):
+            log.info("actors are leaving this host; cancelling their background tasks", first=task)
 
     def warn(self, text: str, **fields: object) -> None:
         """Log a warning, unless there were too many in this minute."""

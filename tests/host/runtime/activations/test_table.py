@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import logging
 import tracemalloc
 import weakref
 from typing import ClassVar
@@ -166,6 +167,22 @@ async def test_idle_timeout_warns_once_a_minute_per_type_about_running_tasks(cap
             f"the idle timeout cancels a running background task: task='default/{name}/first.task add'"
             for name in ("Counter", "Hooked")
         ]
+
+
+@pytest.mark.parametrize("step", ["stop", "add a host"])
+async def test_deploy_logs_one_line_about_running_tasks(step: str, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.INFO, "callboard.host")
+    async with ActorTestCluster([Counter], slot_bits=4) as cluster:
+        for number in range(20):
+            await cluster.client.actor(Counter, str(number)).add_in_background(600_000)
+        if step == "stop":
+            await cluster.stop("host-1")
+        else:
+            await cluster.add_host()
+        await cluster.advance(1000)
+        (record,) = (record for record in caplog.records if "background task" in record.message)
+    assert record.levelno == logging.INFO
+    assert ".task add" in record.message
 
 
 async def test_slow_eviction_hooks_keep_activations_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
