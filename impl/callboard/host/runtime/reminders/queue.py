@@ -87,6 +87,10 @@ class ReminderQueue:
         if self._heap[0] == (due_ms, name):
             self._arm()
 
+    def has_due(self) -> bool:
+        """Return whether a reminder has become due and is still waiting for its delivery."""
+        return any(name in self.entries for name in self._ready)
+
     def pop_due(self) -> QueueEntry | None:
         """Remove and return the next reminder that is due, if any."""
         while self._ready:
