@@ -50,3 +50,28 @@ jobs:
             .build/network/*/*.log
             .build/faults/**/*.html
             .build/faults/**/*.json
+
+  tlc: # make installs an older TLC than the one that readers of the specification have
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    strategy:
+      fail-fast: false
+      matrix:
+        version: [v1.7.4, v1.8.0] # the stable release, and the prerelease that follows TLC's main branch
+    env:
+      TLA2TOOLS_JAR: /tmp/tla2tools.jar
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - name: Download TLC, and switch off its usage statistics
+        run: |
+          curl -fsSL -o "$TLA2TOOLS_JAR" "$GITHUB_SERVER_URL/tlaplus/tlaplus/releases/download/$VERSION/tla2tools.jar"
+          mkdir -p ~/.tlaplus
+          echo NO_STATISTICS > ~/.tlaplus/esc.txt
+        env:
+          VERSION: ${{ matrix.version }}
+      - run: tla/check
+      - run: make model-check TIER=quick
+      - run: harness/setup.sh pytest
+      - run: .venv/bin/python -m pytest tests/harness/modelcheck/test_check.py -k any_tlc

@@ -17,8 +17,9 @@ from harness.modelcheck.tlc import Job, find_violated, run_once
 from harness.modelcheck.tools import TlaError
 from harness.modelcheck.values import State, parse_value
 
-_NODE = re.compile(r'^(-?\d+) \[label="(.*?)"(,style = filled)?\];?$')
-_EDGE = re.compile(r'^(-?\d+) -> (-?\d+) \[label="(\w*)"')
+# A current TLC adds a tooltip to each state, and arguments to each action.
+_NODE = re.compile(r'^(-?\d+) \[label="(.*?)"(?:,tooltip=".*")?(,style = filled)?\];?$')
+_EDGE = re.compile(r'^(-?\d+) -> (-?\d+) \[label="(\w*)["(]')
 
 
 @attrs.frozen(slots=False)

@@ -22,6 +22,7 @@ from harness.modelcheck.tools import TlaError, Tools, find_tools, read_text
 _POLL_S = 0.02
 _ARCHIVES = Path(__file__).resolve().parents[2] / ".build" / "classes"
 EXIT_OK = 0
+EXIT_OUT_OF_MEMORY = 3  # Java's, with -XX:+ExitOnOutOfMemoryError
 EXIT_DEADLOCK = 11
 EXIT_INVARIANT = 12
 EXIT_PROPERTY = 13
@@ -82,6 +83,8 @@ def find_violated(run: Run, cfg: Cfg, *, simulated: bool = False) -> str | None:
     output = run.output
     if run.exit_code is None:
         raise TlaError(f"TLC was stopped after {run.seconds:.0f} s, without a result")
+    if run.exit_code == EXIT_OUT_OF_MEMORY:
+        raise TlaError("Java ran out of memory: lower the bounds, or raise heap_mb in the manifest")
     if output.violated is not None and run.exit_code in (EXIT_DEADLOCK, EXIT_INVARIANT, EXIT_PROPERTY):
         # TLC does not name a violated temporal property or refinement, so take the name from the cfg.
         named = output.violated in ("Deadlock", *cfg.invariants, *cfg.properties) or len(cfg.properties) != 1
@@ -187,6 +190,7 @@ def _prepare(job: Job, tools: Tools, directory: Path) -> list[str]:
         "-XX:+UseSerialGC",
         *(_short_options(tools) if job.short else []),
         f"-Xmx{job.heap_mb}m",
+        "-XX:+ExitOnOutOfMemoryError",  # otherwise TLC can wait for the failed thread until the timeout
         "-Xss64m",  # long traces take TLC's recursion deeper than the default of 1 MiB allows
         f"-Djava.io.tmpdir={directory / 'tmp'}",
         "-cp",

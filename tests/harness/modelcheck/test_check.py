@@ -11,9 +11,13 @@ import sys
 from pathlib import Path
 
 import pytest
+from attrs import evolve
 
+from harness.modelcheck.cfgfile import parse_cfg
+from harness.modelcheck.graph import build_state_graph
 from harness.modelcheck.manifest import load_suite
-from harness.modelcheck.tools import find_tools
+from harness.modelcheck.tlc import Job, find_violated, run_once
+from harness.modelcheck.tools import TlaError, find_tools
 
 CHECK = Path(__file__).parents[3] / "tla" / "check"
 MANUAL = CHECK.parents[1] / "harness" / "modelcheck" / "README.md"
@@ -55,13 +59,64 @@ def test_invalid_arguments_fail_instead_of_checking_another_model(
 
 
 @pytest.mark.slow
-def test_the_plain_command_in_the_readme_works(tmp_path: Path) -> None:
+def test_the_plain_command_in_the_readme_works_with_any_tlc(tmp_path: Path) -> None:
     command = re.findall(r"```\n(java .*?)```", MANUAL.read_text(), re.DOTALL)[0]
-    for name in ("tla", ".venv"):
-        (tmp_path / name).symlink_to(CHECK.parents[1] / name)
-    command = command.replace("java", shlex.quote(str(find_tools().java)), 1)
+    tools = find_tools()
+    shutil.copytree(CHECK.parent / "upstream", tmp_path / "tla" / "upstream")
+    (tmp_path / "tla2tools.jar").symlink_to(tools.jar)
+    if "TLA2TOOLS_JAR" not in os.environ:  # the pinned TLC rejects the keyword
+        for config in tmp_path.glob("tla/upstream/*.cfg"):
+            config.write_text(config.read_text().replace("CHECK_DEADLOCK FALSE", ""))
+        command = command.replace("tlc2.TLC", "tlc2.TLC -deadlock")
+    command = command.replace("java", shlex.quote(str(tools.java)), 1)
     done = subprocess.run(["bash", "-c", command], cwd=tmp_path, capture_output=True, text=True, check=False)
     assert "Invariant SingleActivation is violated" in done.stdout
+
+
+@pytest.mark.slow
+def test_a_counterexample_names_its_steps_and_leaves_no_files_with_any_tlc(tmp_path: Path) -> None:
+    actions = "MCSet(n) == x = 0 /\\ x' = n\nlower(n) == x = n /\\ x' = 2"
+    model = f"Init == x = 0\n{actions}\nNext == \\E n \\in {{1}} : MCSet(n) \\/ lower(n)\nSmall == x # 2"
+    write_model(tmp_path / "Own", model, "INIT Init NEXT Next INVARIANT Small")
+    assert "\nSteps: Set, lower.\n" in check(tmp_path, "Own.tla").stdout
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["Own.cfg", "Own.tla"]
+
+    job = Job("own", tmp_path, "Own", "INIT Init NEXT Next")
+    graph = build_state_graph(job)
+    assert [(edge.action, graph.states[edge.target]) for edge in graph.edges] == [
+        ("MCSet", {"x": 1}),
+        ("lower", {"x": 2}),
+    ]
+    trace = run_once(evolve(job, cfg_text=f"{job.cfg_text} INVARIANT Small")).output.trace
+    assert [state.action for state in trace[1:]] == ["MCSet", "lower"]
+
+
+def test_steps_with_arguments_are_listed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The pinned TLC prints no arguments, so a script prints a trace in the format of a current one."""
+    place = "line 4, col 13 to line 4, col 27 of module Own"
+    steps = ["MCSet(1)", "lower(<<a, (1 :> 2)>>)", "Tick"]
+    trace = "".join(f"State {number}: <{step} {place}>\n" for number, step in enumerate(steps, 2))
+    java = tmp_path / "bin" / "java"
+    java.parent.mkdir()
+    java.write_text(f"#!/bin/sh\necho '{trace}'\nexit 12\n")
+    java.chmod(0o755)
+    monkeypatch.setenv("JAVA_HOME", str(tmp_path))
+    write_model(tmp_path / "Own", "", "")
+    assert "Steps: Set, lower, Tick.\n" in check(tmp_path, "Own.tla").stdout
+
+
+@pytest.mark.slow
+def test_running_out_of_memory_ends_the_check_with_any_tlc(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    model = "INSTANCE Naturals\nInit == x = {}\nNext == x' = {<<n, n>> : n \\in 1..900000}"
+    write_model(tmp_path / "Own", model, "INIT Init NEXT Next")
+    monkeypatch.setenv("JAVA_TOOL_OPTIONS", "-Xmx32m")
+    done = check(tmp_path, "Own.tla")
+    assert done.returncode != 0
+    assert "Result: Java ran out of memory" in done.stdout
+
+    config = "INIT Init NEXT Next"
+    with pytest.raises(TlaError, match="ran out of memory"):
+        find_violated(run_once(Job("own", tmp_path, "Own", config, heap_mb=32)), parse_cfg(config))
 
 
 @pytest.mark.slow
@@ -220,36 +275,67 @@ def test_tutorial_edits_produce_the_documented_violations(tmp_path: Path) -> Non
         assert set(re.findall(r"\w+", steps)) <= set(re.findall(r"\w+", found))
 
 
+Edit = tuple[str, str, str]
+"""A file in tla/, a text in it, and its replacement."""
+
+
+def check_edited(directory: Path, *edits: Edit) -> tuple[list[str], str]:
+    """Run plain tla/check without Python on an edited copy. Return its verdicts, and its output on one line."""
+    tla = shutil.copytree(CHECK.parent, directory / "tla", symlinks=True)
+    (directory / "harness").mkdir()
+    shortcuts = [  # a quick failure and a small model, to save time
+        ("membership/ReplicatedLog.tla", "Quorum(Holders(r, k))", "TRUE"),
+        ("Placement.cfg", "{a, b, c}", "{a, b}"),
+    ]
+    for name, old, new in (*shortcuts, *edits):
+        text = (tla / name).read_text()
+        assert old in text
+        (tla / name).write_text(text.replace(old, new))
+    tools = find_tools()
+    environment = os.environ | {"TLA2TOOLS_JAR": str(tools.jar), "JAVA_HOME": str(tools.java.parents[1])}
+    done = subprocess.run([tla / "check"], cwd=directory, env=environment, capture_output=True, text=True, check=False)
+    assert (done.returncode != 0, done.stderr) == (True, "")
+    return re.findall(r"^  (\w+)", done.stdout, re.MULTILINE), " ".join(done.stdout.split())
+
+
+TWO_HOSTS = ("handoff/MCTwoMoves.cfg", "{a, b, c}", "{a, b}")
+FORGETS_MIDDLE_OWNER = ("handoff/MoveRule.tla", r"earlier \cup last", "IF earlier = {} THEN last ELSE earlier")
+RENEWAL_JOINS_RUNNING_ROUND = [
+    ("leases/Leases.tla", '    /\\ round[r].state = "none"\n', ""),
+    (
+        "leases/Leases.tla",
+        '"proposed", items |-> items]',
+        r'IF @.state = "none" THEN "proposed" ELSE @.state, items |-> @.items \cup items]',
+    ),
+]
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("edit", "one_owner", "details"),
+    ("edits", "one_owner", "details"),
     [
-        (("handoff/MCTwoMoves.cfg", "{a, b, c}", "{a, b}"), "valid", "see tla/Placement.cfg 1388 states"),
-        (
-            ("handoff/MoveRule.tla", r"earlier \cup last", "IF earlier = {} THEN last ELSE earlier"),
-            "invalid",
-            "See .build/check/MCTwoMoves.out",
-        ),
+        ([TWO_HOSTS], "valid", "see tla/Placement.cfg 1388 states"),
+        ([FORGETS_MIDDLE_OWNER], "invalid", "See .build/check/MCTwoMoves.out"),
+        ([TWO_HOSTS, *RENEWAL_JOINS_RUNNING_ROUND], "invalid", "See .build/check/MCDeposedLeader.out"),
     ],
 )
 def test_check_script_reflects_spec_edits_without_needing_python(
-    tmp_path: Path, edit: tuple[str, str, str], one_owner: str, details: str
+    tmp_path: Path, edits: list[Edit], one_owner: str, details: str
 ) -> None:
-    tla, tools = shutil.copytree(CHECK.parent, tmp_path / "tla", symlinks=True), find_tools()
-    (tmp_path / "harness").mkdir()
-    for name, old, new in (
-        ("membership/ReplicatedLog.tla", "Quorum(Holders(r, k))", "TRUE"),
-        ("handoff/LIVEExclusiveHandoff.cfg", "MaxCrashes = 0", "MaxCrashes = 3"),
-        ("Placement.cfg", "{a, b, c}", "{a, b}"),
-        edit,
-    ):
-        (tla / name).write_text((tla / name).read_text().replace(old, new))
-    environment = os.environ | {"TLA2TOOLS_JAR": str(tools.jar), "JAVA_HOME": str(tools.java.parents[1])}
-    done = subprocess.run([tla / "check"], cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
-    assert (done.returncode != 0, done.stderr) == (True, "")
-    assert re.findall(r"^  (\w+)", done.stdout, re.MULTILINE) == ["invalid", "error", one_owner]
+    invalid_bound = ("handoff/LIVEExclusiveHandoff.cfg", "MaxCrashes = 0", "MaxCrashes = 3")
+    verdicts, output = check_edited(tmp_path, invalid_bound, *edits)
+    assert verdicts == ["invalid", "error", one_owner]
     for text in ("DurableMembership is violated", "Add Incarnations", details):
-        assert text in " ".join(done.stdout.split())
+        assert text in output
+
+
+@pytest.mark.slow
+def test_two_owners_in_the_model_of_convergence_invalidate_one_owner(tmp_path: Path) -> None:
+    waits = r"Deregistration(i) \in msgs \/ i \in waited"
+    holds_nothing = r"\A s \in Slots : Released(i, s, table[i].version) \in msgs"
+    verdicts, output = check_edited(tmp_path, ("handoff/ExclusiveHandoff.tla", waits, rf"{waits} \/ {holds_nothing}"))
+    assert verdicts == ["invalid", "unknown", "invalid"]
+    assert "at the same time Invariant SingleActivation is violated" in output
 
 
 @pytest.mark.slow

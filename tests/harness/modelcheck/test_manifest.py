@@ -105,9 +105,10 @@ def test_counterexamples_in_readmes_have_files() -> None:
     assert set() < named <= {path.stem for path in TLA.rglob("*.cfg")}
 
 
-def test_no_cfg_needs_a_newer_tlc() -> None:
-    """Configs must use `cfgfile.NO_DEADLOCK` instead of CHECK_DEADLOCK, which TLC rejected before August 2020."""
-    assert [path for path in TLA.rglob("*.cfg") if "CHECK_DEADLOCK" in path.read_text(encoding="utf-8")] == []
+def test_every_cfg_sets_check_deadlock() -> None:
+    """By default, TLC reports a deadlock where a bounded model runs out of steps. An editor passes no options."""
+    configs = {path: parse_cfg(path.read_text(encoding="utf-8")) for path in TLA.rglob("*.cfg")}
+    assert [path for path, config in configs.items() if not config.has("CHECK_DEADLOCK")] == []
 
 
 def test_every_property_can_fail() -> None:
