@@ -30,7 +30,7 @@ REPOSITORY = Path(__file__).resolve().parents[2]
 NOT_RUN = 77
 """The exit code of a check that could not run, as in Automake and Meson."""
 UV = (sys.executable, "-m", "uv", "--quiet")
-TEST_GROUPS = ("lint", "package", "proofs")
+TEST_GROUPS = ("test", "package", "proofs")
 """The dependency groups of `make test`."""
 
 FAST = "-m 'not slow and not live and not control'"

@@ -50,9 +50,9 @@ class Outcome:
 
 
 def plan_stages(tiers: Collection[str]) -> list[Stage]:
-    """Return the stages of the given tiers. `fast` includes `lint`."""
+    """Return the stages of the given tiers."""
     stages = []
-    if "lint" in tiers or "fast" in tiers:
+    if "lint" in tiers:
         stages += [
             Stage("style", "ruff", ["ruff check .", "ruff format --check ."]),
             Stage("layers", "import-linter", ["lint-imports --no-cache", "python -m harness.tools.import_rule"]),

@@ -15,6 +15,7 @@ from tests.applications.documents import Document, Edit, Text
 from tests.applications.jobs import TABLE, Job
 
 
+@pytest.mark.slow
 async def test_chat_answer_survives_reader_and_host_loss() -> None:
     async with ActorTestCluster(actors=[Chat], hosts=2) as cluster:
         chat = cluster.client.actor(Chat, "alice", timeout_ms=60_000)

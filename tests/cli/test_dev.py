@@ -248,6 +248,7 @@ def has_ended(host: Host, streams: int) -> bool:
     return host._membership.runner.connection.streams_ended == streams
 
 
+@pytest.mark.slow
 async def test_a_dead_host_is_deregistered_after_many_reconnects() -> None:
     settings = evolve(memory_settings(), host_service=HostServiceSettings(slot_bits=4, handoff=LONG_TIMEOUTS))
     async with run_replica(settings) as replica:
@@ -267,6 +268,7 @@ async def test_a_dead_host_is_deregistered_after_many_reconnects() -> None:
         await relay.close()
 
 
+@pytest.mark.slow
 async def test_dead_host_check_tolerates_empty_namespace() -> None:
     """`callboard dev` must not crash when it looks for dead hosts in a namespace that has no hosts."""
     observed = list[str]()

@@ -128,6 +128,7 @@ async def test_unknown_outcome_prints_request_id(code: Code) -> None:
     assert "may have been made" not in rejected.output, "there was no connection"
 
 
+@pytest.mark.slow
 async def test_outcome_is_unknown_unless_all_replicas_reject() -> None:
     replies = list[Reason | None]()
 
@@ -412,6 +413,7 @@ COMMANDS_WITHOUT_QUORUM: list[tuple[tuple[str, ...], str]] = [
 ]
 
 
+@pytest.mark.slow
 async def test_no_command_reports_success_without_a_quorum(monkeypatch: pytest.MonkeyPatch) -> None:
     async def no_quorum(*, timeout_ms: int) -> int:
         raise ReadFailed(f"no majority within {timeout_ms} ms")

@@ -100,6 +100,7 @@ async def test_the_last_line_is_written_after_a_second_signal(piped: tuple[Serve
     assert b"second signal" in os.read(pipe, 1 << 20)
 
 
+@pytest.mark.slow
 def test_each_line_is_written_or_counted_as_dropped() -> None:
     pipe = subprocess.PIPE
     with subprocess.Popen([sys.executable, "-c", FLOOD], stdin=pipe, stdout=pipe, stderr=pipe) as process:

@@ -50,6 +50,7 @@ numbers = st.sampled_from([0, 127, 128, 2**16, 2**32, 2**64 - 1])
 names = st.sampled_from(["a", "Counter", "n" * 255, LONGEST])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "filled", "items"),
     [
@@ -111,6 +112,7 @@ def test_every_command_fits_one_log_entry(kind: type) -> None:
     assert max(measure_largest_entries(kind)) <= ENTRY_BYTES
 
 
+@pytest.mark.slow
 def test_largest_host_record_fits_one_log_entry() -> None:
     ownership = StoreOwnership(LONGEST, FENCE_MAX, LEASE_MS_MAX)
     full = python_host(

@@ -296,6 +296,7 @@ async def test_old_backup_alert_survives_restarts() -> None:
         assert ("CallboardBackupOld" in find_lasting_alerts(aged, minutes=121)) is fires
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stays", ["h1", "h2"])
 async def test_unowned_slots_are_reported_if_last_host_is_cordoned(stays: str) -> None:
     async with run_replica() as replica, AsyncExitStack() as staying, AsyncExitStack() as leaving:

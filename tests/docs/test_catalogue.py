@@ -24,6 +24,7 @@ def test_tests_named_in_the_property_catalogue_exist() -> None:
     assert done.returncode == 0, done.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("field", "value"),
     [

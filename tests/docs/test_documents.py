@@ -71,6 +71,7 @@ def find_dangling(text: str, directory: Path) -> list[str]:
     ]
 
 
+@pytest.mark.slow
 def test_developer_documents_have_no_dangling_references() -> None:
     documents = [path for pattern in DOCUMENTS for path in REPOSITORY.glob(pattern)]
     assert len(documents) > 10
@@ -84,6 +85,7 @@ def test_the_map_names_every_package_of_the_harness() -> None:
     assert named == {path.parent.name for path in harness.glob("*/__init__.py")}
 
 
+@pytest.mark.slow
 def test_mentioned_make_targets_exist() -> None:
     """Every `make` target that a document, CI workflow, comment or message mentions must exist."""
     command = re.compile(r"(?:`|\$ |run: |^#? {3,}|^(?=make \S+(?:$|  | [A-Z]+=)))(make [a-z-]+)", re.MULTILINE)
@@ -101,7 +103,9 @@ def test_mentioned_make_targets_exist() -> None:
 @pytest.mark.parametrize("document", ["README.md", "spec/guide/model-checking.md"])
 def test_quoted_model_verdicts_are_current(document: str) -> None:
     text, suite = " ".join((REPOSITORY / document).read_text().split()), load_suite(REPOSITORY / "tla")
-    for model in map(suite.config, ("MCFailover", "LIVEExclusiveHandoff", "Placement", "MCTwoMoves")):
+    for model in map(
+        suite.config, ("MCFailover", "LIVEExclusiveHandoff", "Placement", "MCTwoMoves", "MCDeposedLeader")
+    ):
         assert f"{model.bounds} {model.distinct} states: tla/check {model.name}" in text
 
 

@@ -30,6 +30,7 @@ def example() -> Iterator[Schedule]:
         yield eval(scenario, vars(scenarios))  # noqa: S307
 
 
+@pytest.mark.slow
 def test_the_example_nemesis_is_validated_and_generated(example: Schedule) -> None:
     check(example)
     seeds = range(40)

@@ -112,6 +112,7 @@ def server() -> Iterator[str]:
         runner.run(context.__aexit__(None, None, None))
 
 
+@pytest.mark.slow
 @pytest.mark.process
 @pytest.mark.parametrize(
     "page",

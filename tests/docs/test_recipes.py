@@ -48,6 +48,7 @@ async def test_deposit_counts_once_whenever_the_host_crashes(load: Load) -> None
     assert reached == {(False, False), (True, False), (True, True)}, "before the commit, before the reply, and after"
 
 
+@pytest.mark.slow
 async def test_deposit_counts_twice_without_the_check(load: Load) -> None:
     broken = RECIPE.replace("if request_id in ledger.receipts", "if False")
     await load(broken.replace("== 500", "== 1000").replace("== 501", "== 1001")).test_deposit_counts_once()
@@ -69,6 +70,7 @@ async def test_definite_error_does_not_hide_an_earlier_commit(load: Load) -> Non
         assert await recipe.deposit(alice, "a", 500) == 500
 
 
+@pytest.mark.slow
 async def test_receipts_expire(load: Load) -> None:
     recipe = load(RECIPE)
     async with ActorTestCluster([recipe.Account]) as cluster:

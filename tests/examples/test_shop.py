@@ -80,6 +80,7 @@ async def test_order_completes_after_crash_at_any_step(shop: ModuleType, monkeyp
         assert database.execute("SELECT sum(cents) FROM booking").fetchone() == (500,)
 
 
+@pytest.mark.slow
 async def test_shop_commands_work_without_an_event_loop(shop: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
     async with run_replica(memory_settings()) as replica:
         cluster, actors = f"127.0.0.1:{replica.grpc_port}", [shop.Account, shop.Stock, shop.Order]

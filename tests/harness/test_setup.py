@@ -113,6 +113,7 @@ def checkout(tmp_path: Path) -> Checkout:
     return Checkout(tmp_path)
 
 
+@pytest.mark.slow
 def test_each_dependency_group_is_installed_once(checkout: Checkout) -> None:
     code, output = checkout.run("model")
     assert code == 0, output
@@ -136,6 +137,7 @@ def test_make_targets_use_known_dependency_groups() -> None:
     assert named <= known
 
 
+@pytest.mark.slow
 def test_setup_needs_neither_go_nor_apt_get(checkout: Checkout) -> None:
     checkout.hide_system_programs()
     go = checkout.path / "go-bin/go/bin/go"
@@ -151,6 +153,7 @@ def test_setup_needs_neither_go_nor_apt_get(checkout: Checkout) -> None:
     assert "apt-get" not in output
 
 
+@pytest.mark.slow
 def test_a_failed_install_is_retried(checkout: Checkout) -> None:
     (checkout.path / "failures").write_text("1\n0\n1\n")
     code, output = checkout.run("product")
@@ -159,6 +162,7 @@ def test_a_failed_install_is_retried(checkout: Checkout) -> None:
     assert len(checkout.pop_installed()) == 4
 
 
+@pytest.mark.slow
 def test_an_interrupted_setup_starts_over(checkout: Checkout) -> None:
     (checkout.path / "failures").write_text("0\n1\n1\n")
     code, output = checkout.run("product")
@@ -174,6 +178,7 @@ def test_an_interrupted_setup_starts_over(checkout: Checkout) -> None:
     assert len(checkout.pop_installed()) == 2
 
 
+@pytest.mark.slow
 def test_concurrent_setups_install_once(checkout: Checkout) -> None:
     running = [checkout.start("product") for _ in range(4)]
     outputs = [each.communicate(timeout=DEADLINE_S)[0] for each in running]

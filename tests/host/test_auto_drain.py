@@ -85,6 +85,7 @@ def count_by_fault(cluster: ActorTestCluster, metric: str) -> dict[str, float]:
     return {each.labels["fault"]: each.value for each in found.samples if each.value}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("hosts", "policy"), [(2, Policy.EXCLUSIVE), (4, Policy.EVENTUAL)])
 async def test_unreachable_host_is_drained_unless_it_is_last(hosts: int, policy: Policy) -> None:
     async with ActorTestCluster([Worker], hosts=hosts, policy=policy) as cluster:
@@ -118,6 +119,7 @@ async def test_an_alert_fires_until_faulty_hosts_recover(
         assert find_lasting_alerts(during, scrape_cluster(cluster), minutes=2) == set()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hosts", [2, 3])
 async def test_partition_between_two_hosts_causes_no_drain(hosts: int) -> None:
     async with ActorTestCluster([Worker], hosts=hosts) as cluster:
@@ -127,6 +129,7 @@ async def test_partition_between_two_hosts_causes_no_drain(hosts: int) -> None:
         assert not count_by_fault(cluster, "faulty_members")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("hosts", "faulty", "drained"), [(1, 1, 0), (2, 2, 0), (6, 3, 2), (6, 6, 0)])
 async def test_number_of_automatically_drained_hosts_is_limited(
     without_store: set[str], hosts: int, faulty: int, drained: int
@@ -156,6 +159,7 @@ async def test_a_drain_ends_a_turn_that_resists_cancellation(without_store: set[
             await hanging
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("how", "cleanup_s"), [("drain", 3), ("drain", 60), ("remove", 2)])
 async def test_owned_function_gets_cleanup_time_on_drain(without_store: set[str], how: str, cleanup_s: int) -> None:
     events = []
@@ -227,6 +231,7 @@ async def test_single_pause_causes_no_drain(pause_ms: int) -> None:
         assert not get_namespace(cluster).drains
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pause_s", [0.01, 1, 4])
 async def test_blocking_calls_cause_no_drain(pause_s: float, caplog: pytest.LogCaptureFixture) -> None:
     async with ActorTestCluster([Application], hosts=3) as cluster:
@@ -240,6 +245,7 @@ async def test_blocking_calls_cause_no_drain(pause_s: float, caplog: pytest.LogC
     assert "a turn held the event loop" in caplog.text
 
 
+@pytest.mark.slow
 async def test_loop_of_blocking_calls_causes_no_drain() -> None:
     class Mailer(Actor):
         @method
@@ -254,6 +260,7 @@ async def test_loop_of_blocking_calls_causes_no_drain() -> None:
         assert not get_namespace(cluster).drains
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hosts", [2, 3])
 async def test_blocked_port_is_detected_on_busy_host(hosts: int) -> None:
     async with ActorTestCluster([Worker], hosts=hosts) as cluster:
@@ -275,6 +282,7 @@ async def test_join_during_shared_fault_causes_no_drain(without_store: set[str])
         assert not get_namespace(cluster).drains
 
 
+@pytest.mark.slow
 async def test_recovered_host_is_readmitted_early_when_the_other_host_fails(without_store: set[str]) -> None:
     async with ActorTestCluster([Worker], hosts=2) as cluster:
         for _ in range(3):
@@ -288,6 +296,7 @@ async def test_recovered_host_is_readmitted_early_when_the_other_host_fails(with
         assert list_drained(cluster) == {"host-2": "store"}
 
 
+@pytest.mark.slow
 async def test_unresponsive_drained_host_is_not_renewed(monkeypatch: pytest.MonkeyPatch) -> None:
     """A host that is drained for late renewals and does not release its slots loses them when its lease expires."""
     async with ActorTestCluster([Worker], hosts=2) as cluster:
@@ -324,6 +333,7 @@ async def test_hosts_and_the_leader_probe_under_tls(tmp_path: Path) -> None:
         await until(lambda: hosts[0]._membership.runner.protocol.drained_for == "port", "the leader confirms the fault")
 
 
+@pytest.mark.slow
 @pytest.mark.catches("one_witness_drains_a_host")
 async def test_draining_a_host_on_a_single_peer_report_is_detected() -> None:
     with inject_bug(BUGS["one_witness_drains_a_host"]), pytest.raises(AssertionError):
@@ -337,6 +347,7 @@ async def test_readmission_without_backoff_is_detected(without_store: set[str]) 
         await test_readmission_delay_grows_with_each_drain_despite_leader_changes(without_store)
 
 
+@pytest.mark.slow
 @pytest.mark.catches("unresponsive_hosts_keep_their_lease")
 async def test_renewing_lease_of_unresponsive_drained_host_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     with inject_bug(BUGS["unresponsive_hosts_keep_their_lease"]), pytest.raises(AssertionError):

@@ -292,6 +292,7 @@ async def test_manual_actor_move_swaps_exactly_one_pair_of_slots() -> None:
         assert [each.swap.reason for each in list_moves(cluster)] == [f"an operator moved {actor_id!r}"]
 
 
+@pytest.mark.slow
 async def test_move_leaves_other_keys_alone() -> None:
     keys = Keys()
     async with ActorTestCluster([keys.define("Partition", 30)], hosts=2) as cluster:
@@ -303,6 +304,7 @@ async def test_move_leaves_other_keys_alone() -> None:
         assert {keys.running[key] for key in (*staying, ("Partition", name))} == {"host-2"}
 
 
+@pytest.mark.slow
 async def test_swap_never_cancels_a_turn() -> None:
     async with ActorTestCluster([Worker], hosts=2, limits=RuntimeLimits(retain_ms=1_000)) as cluster:
         (actor_id,) = find_actors(cluster, "host-1")

@@ -38,6 +38,7 @@ async def assert_not_served(client: Client) -> None:
         await client.actor(Cart, "0", timeout_ms=15_000).add()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("cluster", "options"),
     [("s", {}), ("s", {"name": "other"}), ("p", {"namespace": "other"}), ("p", {"name": "other"})],
@@ -82,6 +83,7 @@ async def test_a_redirect_hint_expires(monkeypatch: pytest.MonkeyPatch) -> None:
         assert web._invoker.stats.healed == 1, "the client did not follow the hint exactly once"
 
 
+@pytest.mark.slow
 async def test_foreign_replica_at_reused_address_is_rejected(caplog: pytest.LogCaptureFixture) -> None:
     """A host must reject a replica of another cluster by its cluster id, even under `eventual`."""
     # Under `eventual` the store has no owner check, so only the cluster id keeps the host out of the other cluster.
@@ -99,6 +101,7 @@ async def test_foreign_replica_at_reused_address_is_rejected(caplog: pytest.LogC
     assert caplog.text.count(MISMATCH) == 2, "expected one warning from the host and one from the router"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_met_cluster", [True, False])
 async def test_redirect_to_foreign_cluster_is_rejected(has_met_cluster: bool) -> None:
     async with open_datacenter() as center:
@@ -137,6 +140,7 @@ async def test_follower_does_not_relay_to_foreign_cluster() -> None:
         await channel.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("take_store", [True, False])
 async def test_running_hosts_and_routers_follow_a_restore(take_store: bool) -> None:
     async with open_datacenter() as center:
@@ -180,6 +184,7 @@ async def test_stale_load_balancer_does_not_switch_cluster(given: str, is_copy: 
         assert await add_to_all(web) == {2}
 
 
+@pytest.mark.slow
 async def test_clients_with_one_replica_address_need_restart_after_restore(caplog: pytest.LogCaptureFixture) -> None:
     async with open_datacenter() as center:
         lost, store = await center.start_cluster("p"), MemoryStore()
@@ -197,6 +202,7 @@ async def test_clients_with_one_replica_address_need_restart_after_restore(caplo
         assert await add_to_all(await center.start_router("p")) == {2}
 
 
+@pytest.mark.slow
 async def test_clients_with_one_replica_address_keep_working_after_cluster_resize() -> None:
     async with open_datacenter() as center:
         former, successor = await center.start_cluster("p"), await center.start_cluster("q", await_restore=True)
@@ -210,6 +216,7 @@ async def test_clients_with_one_replica_address_keep_working_after_cluster_resiz
         assert (await add_to_all(web), host._membership.incarnation) == ({2}, 1)
 
 
+@pytest.mark.slow
 async def test_call_waiting_for_grant_is_rejected_when_host_changes_cluster() -> None:
     async with open_datacenter() as center:
         lost = await center.start_cluster("p1 p2 p3")
@@ -229,6 +236,7 @@ async def test_call_waiting_for_grant_is_rejected_when_host_changes_cluster() ->
             await waiting
 
 
+@pytest.mark.slow
 async def test_accidental_separate_clusters_do_not_share_store() -> None:
     async with open_datacenter() as center:
         store, clusters = MemoryStore(), [await center.start_cluster(node) for node in ("a", "b", "c")]
@@ -240,6 +248,7 @@ async def test_accidental_separate_clusters_do_not_share_store() -> None:
             await center.start_host("late", min(sizes, key=sizes.__getitem__), store)
 
 
+@pytest.mark.slow
 async def test_old_hosts_stop_before_store_takeover_completes() -> None:
     async with open_datacenter() as center:
         store, blue, green = MemoryStore(), await center.start_cluster("blue"), await center.start_cluster("green")
@@ -257,12 +266,14 @@ async def test_old_hosts_stop_before_store_takeover_completes() -> None:
         assert await add_to_all(web) == {3}
 
 
+@pytest.mark.slow
 @pytest.mark.catches("hosts_ignore_the_store_owner")
 async def test_host_that_keeps_serving_after_store_takeover_is_detected() -> None:
     with inject_bug(BUGS["hosts_ignore_the_store_owner"]), pytest.raises(AssertionError, match="serve stale reads"):
         await test_old_hosts_stop_before_store_takeover_completes()
 
 
+@pytest.mark.slow
 @pytest.mark.catches("any_replica_replaces_the_cluster")
 async def test_host_that_follows_replica_of_foreign_cluster_is_detected(caplog: pytest.LogCaptureFixture) -> None:
     with inject_bug(BUGS["any_replica_replaces_the_cluster"]), pytest.raises(AssertionError, match="h1"):

@@ -14,6 +14,7 @@ from harness.cluster.processes import REPOSITORY
 UNUSED = {"aiohttp", "asyncpg", "grpc", "prometheus_client", "pysyncobj", "rich", "structlog"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("module", "also"), [("callboard.host", "click"), ("callboard.cli.dev", "msgspec")])
 def test_entry_points_import_no_large_library(module: str, also: str) -> None:
     """Entry points must not import large libraries, which would delay startup and the output of `callboard dev`."""

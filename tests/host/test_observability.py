@@ -72,6 +72,7 @@ class Order(Actor):
         self.context.start_timer("stock", self.place, due_ms=1000)
 
 
+@pytest.mark.slow
 async def test_a_host_serves_prometheus_metrics() -> None:
     ports = PortLease(3)
     cluster, listen, metrics = (f"{HOST}:{port}" for port in ports.ports)
@@ -146,6 +147,7 @@ async def test_tracing_baggage_is_propagated_through_calls() -> None:
     assert seen == ["first", "first", None, "second", "second", None, None, None]
 
 
+@pytest.mark.slow
 async def test_a_chain_of_calls_is_one_trace(spans: InMemorySpanExporter) -> None:
     async with ActorTestCluster(actors=[Order, Stock], hosts=4) as cluster:
         order = cluster.client.actor(Order, "a")
@@ -167,6 +169,7 @@ async def test_a_chain_of_calls_is_one_trace(spans: InMemorySpanExporter) -> Non
         assert named["Order/timer"].parent is None, "the timer joined the trace of the turn that started it"
 
 
+@pytest.mark.slow
 async def test_turn_that_ignores_deadline_is_reported(caplog: pytest.LogCaptureFixture) -> None:
     async with ActorTestCluster(actors=[Order, Stock]) as cluster:
         with pytest.raises(CallError):
@@ -200,6 +203,7 @@ def test_histogram_tracks_sum_and_count() -> None:
     assert (durations.total_s, durations.list_buckets()[-1]) == (2.25, ("+Inf", 2))
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 async def test_a_health_report_covers_about_a_minute_of_turns() -> None:
     host, renewal_ms = SingleHost(Cart), 2000
@@ -232,6 +236,7 @@ def find_log_entries(caplog: pytest.LogCaptureFixture, text: str) -> list[str]:
     return [caplog.handler.format(record) for record in caplog.records if text in record.getMessage()]
 
 
+@pytest.mark.slow
 async def test_actor_exception_is_logged_once_with_traceback(caplog: pytest.LogCaptureFixture) -> None:
     class Fails(Actor):
         @method
@@ -330,6 +335,7 @@ async def test_failed_activation_for_a_reminder_is_an_error(
     assert set(list_logged_exceptions(caplog)) == {("ERROR", repr(KeyError(hook)))}
 
 
+@pytest.mark.slow
 async def test_exceptions_of_owned_function_and_key_query_are_errors(caplog: pytest.LogCaptureFixture) -> None:
     results = {"query": ["one"]}
 

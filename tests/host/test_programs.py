@@ -239,6 +239,7 @@ class Threaded(Actor):
         return str(raised.value)
 
 
+@pytest.mark.slow
 async def test_mutating_calls_from_other_threads_are_rejected() -> None:
     methods = {name for name, _ in inspect.getmembers(ActorContext, inspect.isfunction) if not name.startswith("_")}
     async with run_replica() as replica, make_host(replica, "h", Threaded, store=MemoryStore()) as host:
@@ -300,6 +301,7 @@ async def test_breakpoint_times_out_call_outside_dev_mode() -> None:
             await cluster.run(cluster.processes["host-1"].start(actor.outer()))
 
 
+@pytest.mark.slow
 async def test_rerunning_notebook_cell_replaces_host(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

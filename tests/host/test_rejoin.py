@@ -50,6 +50,7 @@ async def call_all_actors(cluster: ActorTestCluster, host: Host) -> None:
         assert await cluster.processes[REMOVED].start(host.client.actor(Cart, name).add())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("goes_out", REMOVALS)
 async def test_a_removed_host_rejoins(goes_out: Callable[[ActorTestCluster], Awaitable[None]]) -> None:
     async with ActorTestCluster([Cart], hosts=2) as cluster:
@@ -92,6 +93,7 @@ async def test_replaced_host_rejoins_when_name_is_free() -> None:
         await call_all_actors(cluster, host)
 
 
+@pytest.mark.slow
 async def test_host_waits_to_rejoin_each_time_its_name_is_taken() -> None:
     async with ActorTestCluster([Cart], hosts=2) as cluster:
         host = cluster.hosts[REMOVED]
@@ -114,6 +116,7 @@ async def test_host_waits_to_rejoin_each_time_its_name_is_taken() -> None:
             await cluster.until(cluster.settled, "the host has its name again")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("awaits", [False, True])
 async def test_permanently_rejected_host_stops_program(awaits: bool, caplog: pytest.LogCaptureFixture) -> None:
     """The host sends SIGTERM to its own process, unless the program is awaiting `Host.stopped`."""
@@ -132,6 +135,7 @@ async def test_permanently_rejected_host_stops_program(awaits: bool, caplog: pyt
             assert process.alive
 
 
+@pytest.mark.slow
 @pytest.mark.catches("removed_hosts_keep_their_table")
 async def test_stale_table_on_removed_host_is_detected() -> None:
     with inject_bug(BUGS["removed_hosts_keep_their_table"]), pytest.raises(CallError, match="is shutting down"):

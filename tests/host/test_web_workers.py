@@ -102,6 +102,7 @@ async def test_guide_application_survives_killed_worker(tmp_path: Path, ip: str)
             assert not [each for each in firing if not re.search("Disk|Replica", each)]  # those judge this machine
 
 
+@pytest.mark.slow
 async def test_readiness_follows_lease_and_shutdown() -> None:
     assert not Host(actors=[Cart], store=MemoryStore()).is_ready
     async with ActorTestCluster([Cart], hosts=2) as cluster:

@@ -136,6 +136,7 @@ def find_violations(rule: Callable[[Function], Iterator[str]]) -> list[str]:
     return [place for function in all_functions() for place in rule(function)]
 
 
+@pytest.mark.slow
 def test_code_follows_the_rules() -> None:
     # All rules share one test, so that only one worker parses the code.
     for rule in (find_hidden_clauses, find_unowned_tasks, find_unbounded_exponents):

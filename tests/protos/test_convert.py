@@ -45,6 +45,7 @@ def held() -> st.SearchStrategy[tuple[HeldSpan, ...]]:
     )
 
 
+@pytest.mark.slow
 @given(held(), spans(), NUMBERS, st.booleans())
 def test_renewals_replies_and_grants_round_trip(
     held: tuple[HeldSpan, ...], runs: tuple[SlotRun, ...], number: int, flag: bool
@@ -61,6 +62,7 @@ def _round_trip(message: Any) -> Any:
     return type(message).FromString(message.SerializeToString())
 
 
+@pytest.mark.slow
 @given(NAMES, st.sets(NAMES, max_size=5), LABELS, st.sampled_from([Policy.EVENTUAL, Policy.EXCLUSIVE]), NUMBERS)
 def test_hello_and_welcome_round_trip(
     name: str, types: set[str], labels: tuple[tuple[str, str], ...], policy: Policy, number: int

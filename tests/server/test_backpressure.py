@@ -70,6 +70,7 @@ async def test_relay_batching_delay_and_queue_are_bounded(monkeypatch: pytest.Mo
     writer.close()
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 async def test_relay_batches_unchanged_renewals() -> None:
     async with ActorTestCluster([Cart], hosts=3, replicas=3, handoff=HandoffSettings(tick_ms=100)) as cluster:

@@ -19,6 +19,7 @@ from tests.support.metrics import find_lasting_alerts, scrape_cluster
 pytestmark = pytest.mark.virtual_time
 
 
+@pytest.mark.slow
 async def test_a_replica_without_a_quorum_closes_host_streams() -> None:
     cluster = StarvedCluster()
     try:

@@ -52,6 +52,7 @@ async def delete_namespace(cluster: ActorTestCluster) -> None:
     await cluster.operate("DeleteNamespace", admin_pb2.DeleteNamespaceRequest(name=NAMESPACE))
 
 
+@pytest.mark.slow
 def test_deleted_namespaces_do_not_exhaust_limit() -> None:
     log = LogDriver()
     for number in range(membership.NAMESPACES_MAX + 100):
@@ -104,6 +105,7 @@ def test_time_until_next_clock_based_generation_is_exact() -> None:
         assert generation_at(now_ms) == generation_at(end_ms - 1) == generation_at(end_ms) - 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("year", [2039, 2100])
 async def test_restore_after_2038_takes_over_old_store(year: int) -> None:
     async with ActorTestCluster([Counter]) as cluster:

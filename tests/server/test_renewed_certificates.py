@@ -148,6 +148,7 @@ async def test_hosts_and_their_clients_use_renewed_certificates(tmp_path: Path) 
                 assert after == streams, "the rotation closed an existing stream"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("own", "other"),
     [

@@ -100,6 +100,7 @@ async def test_address_is_learned_once_reachable() -> None:
         assert "p3:50005" in replicas.addresses
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", REPLICAS[:2])
 async def test_clients_survive_loss_of_only_configured_replica(seed: str, monkeypatch: pytest.MonkeyPatch) -> None:
     async with ActorTestCluster([Cart], hosts=1, replicas=3) as cluster, AsyncExitStack() as stack:
@@ -118,6 +119,7 @@ async def test_clients_survive_loss_of_only_configured_replica(seed: str, monkey
         await cluster.run(stack.aclose())
 
 
+@pytest.mark.slow
 async def test_complete_address_list_is_not_extended(monkeypatch: pytest.MonkeyPatch) -> None:
     """A host configured with an address for each replica must add no others, because those addresses may be proxies."""
     async with ActorTestCluster([Cart], hosts=1, replicas=3) as cluster:
@@ -158,6 +160,7 @@ async def test_loopback_and_remote_hosts_do_not_mix(order: int) -> None:
         await cluster.run(first.leave())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("returns", [True, False])
 async def test_restarted_replica_is_unready_until_peers_connect_or_time_out(
     monkeypatch: pytest.MonkeyPatch, *, returns: bool

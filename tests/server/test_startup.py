@@ -71,6 +71,7 @@ async def expect_delayed_start(
             await asyncio.wait([starting])
 
 
+@pytest.mark.slow
 async def test_replica_waits_for_sentry_trust_anchors(tmp_path: Path, ports: list[int]) -> None:
     """A replica must wait for missing CA certificates, because a new Dapr Sentry writes them after all pods start."""
     async with run_sentry(tmp_path, Sentry(CertificateAuthority())) as settings:
@@ -85,6 +86,7 @@ async def test_replica_waits_for_sentry_trust_anchors(tmp_path: Path, ports: lis
         await sentry.close()
 
 
+@pytest.mark.slow
 async def test_a_replica_waits_for_its_certificate(tmp_path: Path) -> None:
     files = CertificateAuthority().write(tmp_path, "a", "localhost")
     key = files.key.read_bytes()

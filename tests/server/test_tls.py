@@ -40,6 +40,7 @@ def certified(ca: CertificateAuthority, tmp_path: Path) -> Certified:
     return lambda name: CertificateReloader(ca.write(tmp_path / "client", name))
 
 
+@pytest.mark.slow
 async def test_sidecars_from_any_trust_domain_are_accepted(certified: Certified, settings: ServerSettings) -> None:
     """A replica must ignore the trust domain in a sidecar's certificate, as Dapr's placement service does."""
     client = certified("spiffe://elsewhere/ns/default/shop")
@@ -72,6 +73,7 @@ def test_client_only_or_server_only_certificate_is_reported(tmp_path: Path, usag
     assert any("certificate purpose" in problem for problem in problems)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("usage", "other"), [*permutations(SIDES)])
 def test_invalid_renewal_of_client_or_server_only_certificate_is_ignored(
     tmp_path: Path, usage: ObjectIdentifier, other: ObjectIdentifier, monkeypatch: pytest.MonkeyPatch

@@ -213,6 +213,7 @@ class Idle(Actor):
     async def ping(self) -> None: ...
 
 
+@pytest.mark.slow
 async def test_a_shared_connection_outlives_the_host_that_opened_it() -> None:
     ours, theirs = socket.socketpair()
     streams: list[tuple[asyncio.StreamReader, asyncio.StreamWriter]] = []

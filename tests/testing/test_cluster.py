@@ -75,6 +75,7 @@ def reset_cart() -> None:
     Cart.doors, Cart.ends = {}, []
 
 
+@pytest.mark.slow
 def test_package_docstring_example_runs() -> None:
     text = inspect.getdoc(callboard.testing) or ""
     lines = text.splitlines()
@@ -84,6 +85,7 @@ def test_package_docstring_example_runs() -> None:
     asyncio.run(names["test_a_cart_survives_its_host"]())
 
 
+@pytest.mark.slow
 async def test_actors_fail_over_after_lease_expires() -> None:
     async with ActorTestCluster(actors=[Cart], hosts=2) as cluster:
         cart = cluster.client.actor(Cart, "alice", timeout_ms=60_000)
@@ -175,6 +177,7 @@ async def test_nested_calls_inherit_the_deadline_of_their_turn() -> None:
         assert ends_ms == [700 - 2 * REPLY_MS] * 2, "each nested call ends a little earlier"
 
 
+@pytest.mark.slow
 async def test_isolated_host_stops_and_is_fenced() -> None:
     store = MemoryStore()
     async with ActorTestCluster(actors=[Cart], hosts=2, store=store) as cluster:
@@ -230,6 +233,7 @@ async def run_scenario() -> list[object]:
     return [*seen, *Cart.ends]
 
 
+@pytest.mark.slow
 async def test_runs_are_deterministic() -> None:
     assert await run_scenario() == await run_scenario()
 
@@ -251,6 +255,7 @@ class WithoutOwnership:
         return 0
 
 
+@pytest.mark.slow
 async def test_usage_errors_are_reported() -> None:
     with pytest.raises(TypeError, match=r"store WithoutOwnership lacks get_ownership, set_ownership, .*: implement"):
         ActorTestCluster(actors=[Cart], store=WithoutOwnership())  # type: ignore[arg-type]
@@ -305,6 +310,7 @@ async def test_stop_waits_for_leave_timeout() -> None:
         assert await held == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hosts", [2, 3])
 async def test_each_move_takes_an_actor_to_another_host(hosts: int) -> None:
     async with ActorTestCluster([Cart], hosts=hosts) as cluster:

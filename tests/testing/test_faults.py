@@ -23,6 +23,7 @@ from tests.support.replicas import LONG_TIMEOUTS
 HANDOFF = HandoffSettings()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("freezes", [False, True])
 async def test_relayed_streams_survive_leader_failure(freezes: bool) -> None:
     async with ActorTestCluster([Cart], hosts=6, replicas=3) as cluster:
@@ -69,6 +70,7 @@ async def test_router_switches_from_frozen_replica_despite_frequent_retries() ->
         assert is_served
 
 
+@pytest.mark.slow
 async def test_router_recovers_after_long_outage() -> None:
     async with ActorTestCluster([Cart], hosts=1) as cluster:
         await cluster.kill("host-1")
@@ -100,6 +102,7 @@ async def test_router_follows_redirect_to_new_replica_group(monkeypatch: pytest.
     assert max(pause_s for address, pause_s in pauses_s if address == "new:1") == 1
 
 
+@pytest.mark.slow
 async def test_a_stalled_leader_reads_host_messages_before_evicting() -> None:
     """After a stall, the leader must read pending renewals before checking timeouts, or it would evict live hosts."""
     async with ActorTestCluster([Cart], hosts=3) as cluster:
@@ -133,6 +136,7 @@ async def test_tables_above_the_usual_limit_of_grpc_are_relayed() -> None:
         } == {164}
 
 
+@pytest.mark.slow
 async def test_a_cluster_continues_after_all_replicas_died(caplog: pytest.LogCaptureFixture) -> None:
     async with ActorTestCluster([Cart], hosts=2, replicas=3) as cluster:
         for name in list(cluster.replicas):
@@ -153,6 +157,7 @@ async def test_a_cluster_continues_after_all_replicas_died(caplog: pytest.LogCap
         assert sum("start the server there" in line for line in lines) == 3
 
 
+@pytest.mark.slow
 async def test_partitioned_host_logs_outage_promptly(caplog: pytest.LogCaptureFixture) -> None:
     """The host must log the problem without first trying every replica with a doubling timeout."""
     async with ActorTestCluster([Cart], hosts=2, replicas=5) as cluster:
@@ -162,6 +167,7 @@ async def test_partitioned_host_logs_outage_promptly(caplog: pytest.LogCaptureFi
         await cluster.rejoin("host-1")
 
 
+@pytest.mark.slow
 async def test_running_calls_finish_during_graceful_shutdown() -> None:
     """Turns that finish within the drain time succeed, even though the callers' tables no longer list the host."""
     async with ActorTestCluster([Cart], hosts=2) as cluster:
@@ -207,6 +213,7 @@ async def test_second_ctrl_c_cancels_running_turns(caplog: pytest.LogCaptureFixt
         await ended
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("waits_for", ["its turn", "a quorum", "on_activate"])
 async def test_unstarted_call_gets_definite_error_despite_clock_drift(waits_for: str) -> None:
     """A host with a slow clock must still reject a waiting call before the caller's deadline."""
@@ -232,6 +239,7 @@ async def test_unstarted_call_gets_definite_error_despite_clock_drift(waits_for:
         busy.cancel()
 
 
+@pytest.mark.slow
 async def test_failing_call_makes_client_switch_from_silent_replica() -> None:
     """A failing call must trigger a change of replica, even if leases are so long that silence is normal."""
     hours = HandoffSettings(lease_ms=3_600_000, failure_timeout_ms=7_200_000)

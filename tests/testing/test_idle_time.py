@@ -101,6 +101,7 @@ class Worker(Actor):
         return (self.context.now() - began).total_seconds() - (time.monotonic() - began_s)
 
 
+@pytest.mark.slow
 async def test_time_is_skipped_while_a_turn_sleeps() -> None:
     async with ActorTestCluster(actors=[Worker]) as cluster:
         assert await cluster.client.actor(Worker, "a", timeout_ms=2 * DAY_MS).work(86_400) == 86_400

@@ -116,6 +116,7 @@ def test_generated_values_keep_constraints(data: st.DataObject) -> None:
     check_values(Shop, data=data)
 
 
+@pytest.mark.slow
 def test_a_validator_that_changes_only_some_values_is_found() -> None:
     with pytest.raises(AssertionError, match=r"^`Article\.price\.cents` is \d+, and would come back as \d+"):
         check_values(Article)
@@ -199,6 +200,7 @@ def test_only_property_checks_need_hypothesis() -> None:
     assert stderr.endswith("callboard.testing.property_checks needs Hypothesis: pip install hypothesis\n")
 
 
+@pytest.mark.slow
 def test_generated_arguments_keep_the_rules_of_pydantic() -> None:
     class Tagged(Actor):
         @method

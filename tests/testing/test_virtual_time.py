@@ -58,6 +58,7 @@ async def test_timers_fire_on_time_despite_cancellations() -> None:
     assert set(late_s) == {0}
 
 
+@pytest.mark.slow
 async def test_cancelled_timers_are_discarded() -> None:
     loop = virtual_loop()
     for _ in range(10_000):
@@ -359,6 +360,7 @@ async def test_timers_follow_process_clock() -> None:
     assert now() == pytest.approx(start_s + 100)
 
 
+@pytest.mark.slow
 @given(
     rates=st.lists(st.floats(0.01, 100), min_size=1, max_size=4),
     offset_ms=st.integers(0, 10**12),
@@ -389,6 +391,7 @@ def test_a_timer_is_never_early_by_the_clock_of_its_process(
 # -- pytest integration ------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_documented_conftest_enables_virtual_time(pytester: pytest.Pytester) -> None:
     description = (virtual_time.__doc__ or "").partition("conftest.py has\n")[2]
     pytester.makeini("[pytest]\nasyncio_mode = auto\nasyncio_default_fixture_loop_scope = function")

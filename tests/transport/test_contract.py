@@ -240,6 +240,7 @@ async def read_until_ended(stream: StreamCall) -> tuple[list[bytes], Status]:
     return messages, OK
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reader", ["concurrent", "later"])
 @pytest.mark.parametrize("messages", [[], [b"1", b"", b"3"]], ids=len)
 @pytest.mark.parametrize("status", [OK, MOVED], ids=lambda each: each.code)
@@ -348,6 +349,7 @@ async def test_a_server_cannot_write_to_a_client_that_left(world: World) -> None
         assert (await errors.get()).code == Code.CANCELLED
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("writer", ["client", "server"])
 async def test_a_writer_waits_for_a_slow_reader(world: World, writer: str) -> None:
     message, count, written, reads = bytes(100_000), 300, list[int](), asyncio.Event()
@@ -651,11 +653,13 @@ async def identify_peer(_message: bytes, call: ServerCall) -> bytes:
     return str(call.peer).encode()
 
 
+@pytest.mark.slow
 async def test_both_sides_see_the_peer_identity(world: World, tmp_path: Path) -> None:
     """A server accepts only the roles that each service allows, and a client only the server that it expects."""
     await check_identities(world, tmp_path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bug", [catching("services_accept_any_identity"), catching("tls_verifies_address_only")])
 async def test_a_side_that_skips_the_identity_check_is_caught(bug: str, tmp_path: Path) -> None:
     world = GrpcWorld()

@@ -138,6 +138,7 @@ async def test_failed_call_leaks_no_tasks() -> None:
     await wait_until(lambda: asyncio.all_tasks() <= before, what="the end of all tasks of gRPC")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loss", ["renewed certificates", "reset"])
 async def test_replaced_connections_do_not_count_toward_limit(
     loss: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

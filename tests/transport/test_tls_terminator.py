@@ -71,6 +71,7 @@ async def dial_with_key(directory: Path, ca: CertificateAuthority, kind: str, po
     await relay.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KEYS)
 async def test_clients_and_servers_may_have_keys_of_every_kind(kind: str, tmp_path: Path) -> None:
     ca = CertificateAuthority()
@@ -121,6 +122,7 @@ def test_failed_handshake_does_not_affect_other_connections(tmp_path: Path) -> N
                 bystander.read()
 
 
+@pytest.mark.slow
 async def test_a_client_that_keeps_sending_gets_the_final_responses(tmp_path: Path) -> None:
     ca = CertificateAuthority()
     terminator = TlsTerminator(CertificateReloader(ca.write(tmp_path, "127.0.0.1")))
@@ -283,6 +285,7 @@ def break_tls(client: ssl.SSLSocket) -> None:
     client.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backlog", [False, True])
 @pytest.mark.parametrize("leave", [close, reset, break_tls])
 async def test_closed_connection_leaks_nothing(

@@ -119,6 +119,7 @@ async def test_data_stays_in_order_when_a_background_thread_forwards_it(
         await call(server.port, own, *[os.urandom(1_500_000), b"short"] * 40)
 
 
+@pytest.mark.slow
 async def test_tunnel_closes_cleanly_while_a_client_is_connecting(own: CertificateReloader) -> None:
     errors = list[object]()
     asyncio.get_running_loop().set_exception_handler(lambda _, error: errors.append(error))
@@ -212,6 +213,7 @@ async def test_socket_creation_error_lists_the_directories_tried(
             await call(server.sockets[0].getsockname()[1], own)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_replaced", [False, True])
 @pytest.mark.skipif(not hasattr(os, "O_PATH"), reason="this Python lacks O_PATH, so the server asks for a restart")
 async def test_tunnels_survive_tmp_cleanup(own: CertificateReloader, temporary: Path, is_replaced: bool) -> None:

@@ -25,6 +25,7 @@ async def test_forwarded_signal_reaches_each_handler_once(monkeypatch: pytest.Mo
     assert received == [5.0, -5.0, 6.0 + REPEATED_S, -6.0 - REPEATED_S]
 
 
+@pytest.mark.slow
 def test_fork_keeps_the_signal_mask() -> None:
     program = """
 import os, signal

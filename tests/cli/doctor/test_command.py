@@ -276,6 +276,7 @@ async def test_doctor_reports_host_faults(tmp_path: Path) -> None:
         )
 
 
+@pytest.mark.slow
 async def test_doctor_limits_number_and_concurrency_of_host_queries(monkeypatch: pytest.MonkeyPatch) -> None:
     calling, concurrency = set[str](), list[int]()
 
@@ -305,6 +306,7 @@ async def test_doctor_limits_number_and_concurrency_of_host_queries(monkeypatch:
             assert done.exit_code == 0, done.output
 
 
+@pytest.mark.slow
 async def test_commands_retry_slow_connection_until_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     real, attempts = GrpcChannel.unary, Counter[GrpcChannel]()
 
@@ -591,6 +593,7 @@ async def test_doctor_reports_reminders_that_crash_hosts() -> None:
         await wait_for_findings([f"127.0.0.1:{replica.grpc_port}"], 1, problem)
 
 
+@pytest.mark.slow
 async def test_doctor_reports_a_database_outage_without_traffic(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

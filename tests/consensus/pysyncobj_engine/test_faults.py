@@ -147,6 +147,7 @@ async def test_stale_snapshot_is_not_installed() -> None:
         assert cluster.state_machines[follower].restores == 0
 
 
+@pytest.mark.slow
 async def test_a_long_conflicting_tail_is_repaired_quickly() -> None:
     """A deposed leader's conflicting log entries must be replaced in a few round trips (PySyncObj defect V8)."""
     # The conflicting entries exceed one batch.
@@ -167,6 +168,7 @@ async def test_a_long_conflicting_tail_is_repaired_quickly() -> None:
         assert cluster.state_machines[old].commands == make_commands(130)
 
 
+@pytest.mark.slow
 async def test_leader_keeps_quorum_during_snapshot_transfer() -> None:
     """A follower must respond while it receives a snapshot, or the leader would step down (PySyncObj defect V9)."""
     async with EngineCluster(settings=SMALL, link_buffer_bytes=1000) as cluster:
@@ -185,6 +187,7 @@ async def test_leader_keeps_quorum_during_snapshot_transfer() -> None:
         assert cluster.view(leader).term == term
 
 
+@pytest.mark.slow
 async def test_partitioned_follower_does_not_depose_leader() -> None:
     """A partitioned follower must not raise its term, which would force an election later (PySyncObj defect V10)."""
     async with EngineCluster() as cluster:
@@ -198,6 +201,7 @@ async def test_partitioned_follower_does_not_depose_leader() -> None:
         assert cluster.engines[leader].leadership().is_local
 
 
+@pytest.mark.slow
 async def test_elections_keep_succeeding_when_each_leader_is_isolated() -> None:
     async with EngineCluster() as cluster:
         for _ in range(8):  # each of three replicas has only two voters
@@ -310,6 +314,7 @@ async def test_entry_is_rewritten_after_failed_sync() -> None:
         assert await wait_for_agreement(cluster) == [b"x"]
 
 
+@pytest.mark.slow
 async def test_rolled_back_disk_stops_replica_until_replaced() -> None:
     def roll_back(journal: bytes, directory: Path) -> None:
         (directory / JOURNAL_FILE).write_bytes(journal)
@@ -337,6 +342,7 @@ async def test_rolled_back_disk_stops_replica_until_replaced() -> None:
             assert await wait_for_agreement(cluster) == [b"x", *make_commands(missed)]
 
 
+@pytest.mark.slow
 async def test_files_survive_power_loss_after_a_crash_during_bootstrap() -> None:
     """A restarted replica must also sync its directory, or a later power loss could delete its files."""
     for seed, write in enumerate(range(20, 26)):
@@ -440,6 +446,7 @@ async def test_disk_failure_stops_replica_without_data_loss(victim_leads: bool) 
         assert sum(isinstance(end, ApplyResult) for end in ends) >= len(ends) - len(FAULTS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("operation", "prefix"), [("create", "snapshot"), ("create", "journal.tmp"), ("read", "snap")])
 async def test_snapshots_wait_for_file_descriptors(operation: str, prefix: str) -> None:
     """Running out of file descriptors must only postpone writing, sending or installing a snapshot."""
@@ -506,6 +513,7 @@ async def test_concurrent_reads_are_confirmed_by_one_later_log_entry() -> None:
             assert [set(await first), await second] == [{before + 1}, before + 2]
 
 
+@pytest.mark.slow
 async def test_buffer_for_unreachable_follower_is_bounded() -> None:
     async with EngineCluster(link_buffer_bytes=64 * 1024, silence_ms=10**6) as cluster:
         leader = await cluster.leader()

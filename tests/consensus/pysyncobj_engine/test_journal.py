@@ -44,6 +44,7 @@ def write_sample_journal() -> tuple[SimDisk, dict[int, State]]:
     return disk, states
 
 
+@pytest.mark.slow
 def test_journal_truncated_anywhere_recovers_its_last_complete_write() -> None:
     disk, states = write_sample_journal()
     data = disk.read(JOURNAL_FILE)

@@ -159,6 +159,7 @@ async def _issue_ticket_for_r3(cluster: EngineCluster) -> Callable[[], Awaitable
     return start_empty
 
 
+@pytest.mark.slow
 async def test_reused_replacement_ticket_is_rejected_even_after_restart(tmp_path: Path) -> None:
     async with EngineCluster() as cluster:
         start_empty = await _issue_ticket_for_r3(cluster)

@@ -134,6 +134,7 @@ async def test_certificate_with_wrong_identity_is_rejected(secure: Group, wrong:
     assert secure.peers["a"].events.up == b.events.up == []
 
 
+@pytest.mark.slow
 async def test_only_valid_renewed_certificates_are_used(secure: Group, caplog: pytest.LogCaptureFixture) -> None:
     files = secure.files(replica_identity("c"))
     a = await secure.start("a", lambda options: evolve(options, tls=CertificateReloader(files), silence_ms=2000))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -25,6 +26,7 @@ def test_cluster_id_changes_only_on_restore() -> None:
     assert Log(begin, begin).state.cluster_id == Log(begin).state.cluster_id != Log().state.cluster_id
 
 
+@pytest.mark.slow
 @given(st.integers(1, 5), st.lists(st.tuples(st.sampled_from("abcdef"), st.sampled_from("XYZ")), max_size=20))
 def test_cluster_id_adoption_matches_model(size: int, responses: list[tuple[str, str]]) -> None:
     configured = list("abcde"[:size])

@@ -248,6 +248,7 @@ def test_scattered_released_slots_share_one_span() -> None:
     assert not list_pending_slots(driver)
 
 
+@pytest.mark.slow
 def test_mass_slot_releases_are_split_to_fit_log_entries() -> None:
     # `LeaderDriver` compares the size of each command with the engine's limit.
     driver, first, _ = set_up_two_hosts(slot_bits=13)

@@ -46,6 +46,7 @@ def test_unknown_locations_and_other_stores_are_no_copies(other: str | None) -> 
     assert not list_alarms(lambda _: "s@a", lambda _: other)
 
 
+@pytest.mark.slow
 def test_restart_is_no_copy_however_late_its_last_report_is() -> None:
     for delay_s in range(60):
 

@@ -20,6 +20,7 @@ PAUSES_S = st.sampled_from([1, 1, 1, host_history.KEPT_S - 1, host_history.KEPT_
 STEPS = st.tuples(PAUSES_S, st.sampled_from("ab"), st.sampled_from([None, None, *Cause]))
 
 
+@pytest.mark.slow
 @settings(max_examples=30)
 @given(st.lists(STEPS, min_size=10, max_size=50))
 def test_host_history_matches_the_reference_model(steps: list[tuple[int, str, Cause | None]]) -> None:

@@ -37,6 +37,7 @@ def test_the_checker_agrees_with_brute_force(history: list[Operation]) -> None:
     assert (verdict is not Verdict.INVALID) is linearizable_by_brute_force(history, Register())
 
 
+@pytest.mark.slow
 def test_stale_reads_are_found_and_valid_registers_pass() -> None:
     valid = {str(seed): generate_register_history(seed, count=60) for seed in range(40)}
     assert check(valid, Register(), time_limit_s=LIMIT_S).verdict is Verdict.VALID

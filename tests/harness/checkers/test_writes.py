@@ -11,6 +11,7 @@ from harness.checkers.history import Outcome
 from harness.checkers.writes import Anomaly, Write, check_writes
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.sampled_from("ab"), st.sampled_from([*Outcome, "a call in doubt runs"]))))
 def test_correct_counter_passes(steps: list[tuple[str, str]]) -> None:
     stored: dict[str, list[str]] = {"a": [], "b": []}

@@ -9,6 +9,7 @@ from harness.dapr.fleet import Fleet, split_table
 from tests.support.replicas import run_replica
 
 
+@pytest.mark.slow
 async def test_sidecars_converge_after_joins_and_leaves() -> None:
     async with run_replica() as replica:
         fleet = Fleet([f"127.0.0.1:{replica.grpc_port}"], lambda _number: ("Cart", "Lamp"))

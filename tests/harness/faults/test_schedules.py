@@ -27,6 +27,7 @@ from harness.faults.validation import check
 from harness.faults.verdicts import list_checkers
 
 
+@pytest.mark.slow
 def test_schedules_are_valid_and_cover_all_faults(tmp_path: Path) -> None:
     schedules = [draw(seed) for seed in range(60)]
     assert {fault.kind for schedule in (*schedules, *SCENARIOS) for fault in schedule.faults} == NEMESES.keys()
@@ -156,6 +157,7 @@ def test_a_minority_has_no_path_to_a_quorum(*, etcd: bool, cut: str, minority: s
     assert find_minority([links[each] for each in cut.split()], world) == set(minority)
 
 
+@pytest.mark.slow
 def test_generated_schedules_start_with_leader_fault() -> None:
     for schedule in (each for each in map(draw, range(140)) if each.replicas >= 3):
         first, *others = schedule.faults

@@ -253,6 +253,7 @@ def test_config_value_for_a_variable_or_unknown_name_is_reported(tmp_path: Path)
     assert [fault.split()[2] for fault in faults] == ["wait", "Delay"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("text", [r"MySpec == Init /\ [][MCNext /\ members' = members]_vars", "CalmNext == MCLose"])
 def test_user_model_may_omit_actions(tmp_path: Path, text: str) -> None:
     assert lint_user_model(tmp_path, f"EXTENDS MCExclusiveHandoff\n{text}") == []

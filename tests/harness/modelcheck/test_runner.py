@@ -181,6 +181,7 @@ def test_edit_during_run_invalidates_cache(step: str, run: Run, specs: Path, mon
     assert run("--only", "MCCounter").exit_code == 1
 
 
+@pytest.mark.slow
 def test_lint_error_prevents_model_checking(run: Run, specs: Path, tmp_path: Path) -> None:
     change(specs, "counter/Counter.tla", "Send == /\\ wire = 0", "Send == /\\ wire = 0 /\\ count < 3")
     result = run()

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from harness.cluster.processes import ENVIRONMENT
-from harness.tools.stages import REPOSITORY, Stage, run_stages
+from harness.tools.stages import REPOSITORY, Stage, plan_stages, run_stages
 
 
 def test_stages_run_concurrently(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -28,6 +28,12 @@ def test_failed_command_fails_the_run(capsys: pytest.CaptureFixture[str]) -> Non
     printed = capsys.readouterr().out
     assert "reason\nbad: exit code 1: false" in printed
     assert re.search(r"bad +FAILED.*\ngood +ok.*\ntotal .* FAILED", printed)
+
+
+def test_make_test_leaves_lint_to_ci() -> None:
+    assert [stage.name for stage in plan_stages(["fast"])] == ["spec", "tests"]
+    tiers = (REPOSITORY / ".ci" / "run").read_text().partition("harness.tools.stages")[2].split()
+    assert plan_stages(tiers) == plan_stages(["lint", "fast", "slow"])
 
 
 def test_help_lists_every_target_on_one_screen() -> None:

@@ -17,6 +17,7 @@ from harness.tools.compatibility import VARIANTS, read_lower_bounds
 from harness.tools.verify import REPOSITORY, SIZES, Part, main, plan_parts, run_parts
 
 
+@pytest.mark.slow
 def test_a_failure_is_reported_and_later_parts_still_run(tmp_path: Path) -> None:
     parts = [
         Part("bad", "a", 1, ["no_such_module", "this"]),

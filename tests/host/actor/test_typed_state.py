@@ -607,6 +607,7 @@ class Renamed(Derived):
 RENAMES = pydantic.BeforeValidator(rename_note)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [Renamed, Annotated[Derived, RENAMES], Annotated[Text, RENAMES]])
 async def test_unknown_fields_are_kept_unless_validator_reads_them(kind: Any) -> None:
     class Before(Actor):

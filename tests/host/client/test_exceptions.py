@@ -205,6 +205,7 @@ class Leaver(Actor):
         raise EXIT_EXCEPTIONS[self.kind]
 
 
+@pytest.mark.slow
 async def test_exit_exception_in_actor_does_not_stop_host() -> None:
     async with ActorTestCluster(actors=[Leaver], hosts=2) as cluster:
         before = cluster.clock.now_ms()

@@ -152,6 +152,7 @@ class Game(Actor):
         await self.context.save(str(self.score).encode())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", ["stop", "move", "add_host"])
 async def test_a_slow_deactivation_loses_no_state(change: str) -> None:
     async with ActorTestCluster(actors=[Game], hosts=2) as cluster:
@@ -167,6 +168,7 @@ async def test_a_slow_deactivation_loses_no_state(change: str) -> None:
         assert [await game.hit() for game in games] == [2] * 20
 
 
+@pytest.mark.slow
 @both_kinds_of_methods
 async def test_shutdown_timeout_cancels_turn(name: str, caplog: pytest.LogCaptureFixture) -> None:
     """A turn that outlasts the shutdown timeout must be cancelled, and its actor must move without a lease wait."""
@@ -287,6 +289,7 @@ async def start_talk(cluster: ActorTestCluster) -> asyncio.Task[list[str]]:
     return turn
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("moves", [["host-2"], ["host-2", "host-1"], ["host-2", "host-3"]], ids=["once", "back", "on"])
 async def test_retained_actor_gets_reentrant_and_interleaving_calls(moves: list[str]) -> None:
     async with ActorTestCluster(actors=[Talk, Friend], hosts=3) as cluster:
@@ -327,6 +330,7 @@ async def test_call_reaches_actor_retained_for_interleaving_turn() -> None:
         assert await cluster.client.actor(Talk, "a").hear("new here") == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("names", "seconds"), [(["poll"], 15), (["poll", "poll_too"], 1.5)])
 async def test_overlapping_calls_do_not_prolong_shutdown(names: list[str], seconds: float) -> None:
     """A continuous series of interleaving calls must not keep the actor on its host until the shutdown timeout."""
@@ -346,6 +350,7 @@ async def test_overlapping_calls_do_not_prolong_shutdown(names: list[str], secon
         assert not any(await asyncio.gather(*polls))
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 async def test_retained_turns_are_reported_and_time_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(handoff, "MOVED_NAMED_MAX", 2)

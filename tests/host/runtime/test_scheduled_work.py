@@ -40,6 +40,7 @@ async def test_setting_reminder_again_with_same_period_keeps_its_due_time(restar
         assert await cluster.client.actor(Job, "a").plan() == runs
 
 
+@pytest.mark.slow
 async def test_owned_function_calls_actors() -> None:
     runs = []
 
@@ -53,6 +54,7 @@ async def test_owned_function_calls_actors() -> None:
     assert runs == [0, 3]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fails_after_s", [0, 30])
 async def test_failing_reminders_and_keys_are_reported(fails_after_s: int) -> None:
     is_broken = True

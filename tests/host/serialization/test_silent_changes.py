@@ -233,6 +233,7 @@ async def test_state_from_mixed_releases_is_not_mistaken_for_field_rename() -> N
     assert await read_prices(Price, store) == [0, 1]
 
 
+@pytest.mark.slow
 async def test_new_field_is_rejected_until_rolled_back_field_is_declared_again() -> None:
     def release(*added: str) -> type:
         return make_dataclass("Price", [(name, int, 0) for name in ("cents", *added)])

@@ -61,6 +61,7 @@ async def join(store: MemoryStore, found: StoreOwnership, claim: StoreOwnership)
     return await set_ownership(store, protocol, Welcome(1, 1, Policy.EXCLUSIVE, 4, HandoffSettings(), claim))
 
 
+@pytest.mark.slow
 @given(st.lists(st.integers(1, 100_000), max_size=4), st.sampled_from(["db", "memory-1", ""]))
 def test_lengthening_lease_changes_settings_as_the_model_specifies(leases_ms: list[int], store_id: str) -> None:
     log = LogDriver()
@@ -124,6 +125,7 @@ async def test_restore_of_backup_with_shorter_lease_keeps_one_owner(kind: str) -
         assert not old.live_runs()
 
 
+@pytest.mark.slow
 async def test_hosts_keep_serving_while_lease_is_lengthened() -> None:
     async with ActorTestCluster(actors=[Cart], hosts=2, store=DurableStore()) as cluster:
         cart = cluster.client.actor(Cart, "a")
@@ -136,6 +138,7 @@ async def test_hosts_keep_serving_while_lease_is_lengthened() -> None:
         assert await cart.add() == 2
 
 
+@pytest.mark.slow
 async def test_failover_waits_for_the_longer_lease() -> None:
     async with ActorTestCluster(actors=[Cart], hosts=2, store=DurableStore()) as cluster:
         await lengthen(cluster, 30_000)
@@ -175,6 +178,7 @@ async def test_host_keeps_short_replica_timeouts_until_it_holds_the_longer_lease
         assert runner.protocol.settings.lease_ms == 30_000
 
 
+@pytest.mark.slow
 async def test_longer_lease_is_not_used_until_recorded_in_store() -> None:
     class ReadOnly(DurableStore):
         is_read_only = False
@@ -195,6 +199,7 @@ async def test_longer_lease_is_not_used_until_recorded_in_store() -> None:
         assert list_leases(cluster) == [30_000] * 2
 
 
+@pytest.mark.slow
 async def test_successor_waits_for_the_longer_lease() -> None:
     """A cluster that takes over a store must wait for the previous cluster's lease, even if its own is shorter."""
     store = DurableStore()

@@ -74,6 +74,7 @@ async def test_dev_server_announces_takeover_wait_once(capsys: pytest.CaptureFix
     assert capsys.readouterr().err == f"{notice}\nNamespace {NAMESPACE} is no longer waiting.\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("in_postgres", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_actor_test_cluster_reuses_store_without_lease_wait(
     in_postgres: bool, request: pytest.FixtureRequest, caplog: pytest.LogCaptureFixture
@@ -147,6 +148,7 @@ async def test_cluster_that_loses_race_for_store_is_rejected() -> None:
             pass
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fence", [-1, 1 << 62, ((1 << 31) - 2) << 32, (1 << 63) - 1, 1 << 64])
 async def test_take_store_recovers_from_any_stored_generation(fence: int) -> None:
     """`take-store` restores service, whatever fencing tokens the ownership record and the actors' rows contain."""
@@ -196,6 +198,7 @@ async def test_host_joins_after_reading_stale_ownership(apart_ms: int) -> None:
         assert await cluster.client.actor(Cart, "a").add() == 1
 
 
+@pytest.mark.slow
 async def test_cluster_can_recover_after_failovers_exhaust_generations(caplog: pytest.LogCaptureFixture) -> None:
     """Running out of fencing token generations must be logged, and the documented recovery must restore service."""
     store = LateStore()

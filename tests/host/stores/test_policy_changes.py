@@ -39,6 +39,7 @@ class Counter(Actor):
         return self.count, self.context.fence
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("policy", [Policy.EVENTUAL, Policy.EXCLUSIVE])
 async def test_host_from_before_policy_change_cannot_commit(policy: Policy) -> None:
@@ -71,6 +72,7 @@ async def test_store_that_accepts_writes_without_fencing_token_is_detected() -> 
         await test_host_from_before_policy_change_cannot_commit(Policy.EVENTUAL)
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.integers(0, 1), st.booleans(), st.booleans()), min_size=4))
 @example([(0, True, False), (0, False, True), (1, False, True), (0, False, False)])  # take-store was not needed
 def test_store_claims_of_two_clusters_match_the_model(steps: list[tuple[int, bool, bool]]) -> None:

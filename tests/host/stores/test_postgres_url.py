@@ -50,6 +50,7 @@ async def log_in(template: str, password: str) -> tuple[list[str], str]:
     return [each.decode() for each in received], shown
 
 
+@pytest.mark.slow
 @settings(suppress_health_check=list(HealthCheck))
 @given(password=PASSWORDS, template=st.sampled_from(VALID + MISTYPED))
 @example(password=f"a@{MARKER}", template=USUAL)

@@ -181,6 +181,7 @@ class EtcdEngineAdapter(EngineAdapter, TcpAdapter):
         await self.find_roles()
 
 
+@pytest.mark.slow
 @pytest.mark.process
 @each_disruption
 @pytest.mark.parametrize("adapter", [EtcdClientAdapter, EtcdEngineAdapter])
@@ -210,6 +211,7 @@ class RaftAdapter(EngineAdapter):
             self.cluster.tcp.reset(self.leader_id, peer)
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 @each_disruption
 async def test_raft_engine_recovers_from_a_disruption_at_any_await(disruption: Disruption) -> None:

@@ -257,5 +257,5 @@ class ActorMachine(SideBySide):
         await asyncio.gather(*rest, *self.tasks.values(), return_exceptions=True)
 
 
-TestActors = ActorMachine.TestCase
+TestActors = pytest.mark.slow(ActorMachine.TestCase)
 TestActors.settings = settings(stateful_step_count=30)

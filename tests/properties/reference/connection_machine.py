@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from random import Random
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import rule
@@ -221,5 +222,5 @@ class ConnectionMachine(SideBySide):
         )
 
 
-TestConnection = ConnectionMachine.TestCase
+TestConnection = pytest.mark.slow(ConnectionMachine.TestCase)
 TestConnection.settings = settings(stateful_step_count=30)

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Coroutine
 from typing import Any, TypeVar
 
+import pytest
 from attrs import define, evolve, field, frozen
 from hypothesis import assume, settings
 from hypothesis import strategies as st
@@ -218,5 +219,5 @@ class StoreMachine(SideBySide):
         self.aim("lives", self.unknown + sum(log.cluster.life for log in self.logs))
 
 
-TestStores = StoreMachine.TestCase
+TestStores = pytest.mark.slow(StoreMachine.TestCase)
 TestStores.settings = settings(stateful_step_count=25)

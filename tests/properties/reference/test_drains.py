@@ -7,7 +7,7 @@ import pytest
 from tests.properties.reference.drain_machine import DrainMachine
 from tests.support.machines import assert_finds
 
-TestDrains = DrainMachine.TestCase
+TestDrains = pytest.mark.slow(DrainMachine.TestCase)
 
 
 @pytest.mark.catches("recovery_keeps_fault_history")

@@ -49,6 +49,7 @@ def test_model_hash_ring_matches_known_dapr_values() -> None:
     assert [ring.owner(actor, hosts) for actor in ("actor-0", "actor-2", "actor-3")] == [hosts[0], hosts[2], hosts[1]]
 
 
+@pytest.mark.slow
 @given(settings_, st.none() | st.integers(0, 10**6), st.booleans())
 def test_deadlines_match_the_model(settings: HandoffSettings, base_ms: int | None, exclusive: bool) -> None:
     policy, times = Policy.EXCLUSIVE if exclusive else Policy.EVENTUAL, as_times(settings)

@@ -50,6 +50,7 @@ async def replica() -> AsyncIterator[Replica]:
             yield replica
 
 
+@pytest.mark.slow
 async def test_cordon_drain_and_weight_apply_and_are_listed(replica: Replica) -> None:
     await run_ok(replica, "namespace", "create", "carts")
     await join(replica, "h1", "h2")
@@ -103,6 +104,7 @@ async def test_error_claims_nothing_changed_only_if_failure_is_definite(
     assert ("nothing was changed" in rejected.output) == isinstance(error, NotApplied), rejected.output
 
 
+@pytest.mark.slow
 async def test_a_whole_zone_is_drained_in_one_change(replica: Replica) -> None:
     """A zone's hosts must be drained together, because draining them one by one would move some slots twice."""
     await run_ok(replica, "namespace", "create", "carts")
@@ -127,6 +129,7 @@ async def test_a_whole_zone_is_drained_in_one_change(replica: Replica) -> None:
     assert list(replica.state.host_namespaces["carts"].marks) == ["h5"]
 
 
+@pytest.mark.slow
 async def test_handoff_lists_the_awaited_hosts(replica: Replica) -> None:
     await run_ok(replica, "namespace", "create", "carts", "--slot-bits=4")
     await join(replica, "h1")

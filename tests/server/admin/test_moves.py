@@ -49,6 +49,7 @@ def run_restore(file: Path, replica: Replica, successor: str) -> None:
         restore_from(file, AdminClient((f"127.0.0.1:{replica.grpc_port}",), 5000), successor=successor)
 
 
+@pytest.mark.slow
 async def test_resize_keeps_actors_active(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     reported: list[tuple[str, ...]] = []
     monkeypatch.setattr(
@@ -103,6 +104,7 @@ async def test_resize_tolerates_wrong_clock(tmp_path: Path, monkeypatch: pytest.
         assert code == 0, text
 
 
+@pytest.mark.slow
 async def test_failed_resize_reports_whether_group_retired(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with run_replica() as former, run_replica(evolve(memory_settings(), await_restore=True)) as new:
         leader_epoch = await former.wait_for_leader_epoch()
@@ -120,6 +122,7 @@ async def test_failed_resize_reports_whether_group_retired(tmp_path: Path, monke
         assert (await run_resize(former, new, tmp_path / "state"))[0] == 0
 
 
+@pytest.mark.slow
 async def test_restoring_resize_file_starts_new_generation(tmp_path: Path) -> None:
     """Restoring the state that a cluster resize saved must not reuse table versions or fencing tokens."""
     awaiting = evolve(memory_settings(), await_restore=True)

@@ -64,6 +64,7 @@ async def fill(replica: Replica) -> None:
         )
 
 
+@pytest.mark.slow
 async def test_long_member_list_is_paginated(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(service, "LIST_BYTES", 10_000)
     async with run_replica() as replica:
@@ -93,6 +94,7 @@ async def test_inspect_reports_cordons_drains_and_weights() -> None:
     assert carts["marks"][0] == {"name": "x", "cordoned": True, "draining": False, "weight": 200}
 
 
+@pytest.mark.slow
 async def test_backup_rejects_addresses_from_two_clusters(tmp_path: Path) -> None:
     async with (
         run_replica(disk_settings(tmp_path / "one")) as one,
@@ -237,6 +239,7 @@ async def test_restored_namespace_remembers_its_store() -> None:
         assert find_changed_store_problem("carts", target.state.host_namespaces["carts"], wrong) is None
 
 
+@pytest.mark.slow
 async def test_no_host_joins_during_a_restore_even_across_elections(tmp_path: Path) -> None:
     # Runs the whole recovery from the loss of all replicas, while a host and a sidecar keep trying to connect.
     async with run_replica(disk_settings(tmp_path / "one")) as source:

@@ -51,6 +51,7 @@ async def test_a_replica_is_certified_as_the_placement_service(tmp_path: Path) -
     assert asked.token_validator == SignCertificateRequest.TokenValidator.KUBERNETES
 
 
+@pytest.mark.slow
 async def test_a_certificate_is_renewed_before_it_expires(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sentry, "RETRY_S", 0.01)
     monkeypatch.setattr(sentry, "RENEWED_AFTER", 0.0)
@@ -86,6 +87,7 @@ async def test_deleted_certificate_is_replaced(tmp_path: Path, monkeypatch: pyte
         await identity.close()
 
 
+@pytest.mark.slow
 async def test_renewals_reread_token_and_anchors(tmp_path: Path) -> None:
     service = Sentry(CertificateAuthority())
     async with run_sentry(tmp_path, service) as settings:
@@ -213,6 +215,7 @@ async def test_a_sidecar_cannot_impersonate_a_replica(part: str, other: str, tmp
     assert not await asyncio.to_thread(Path(address.removeprefix("unix:")).exists)
 
 
+@pytest.mark.slow
 async def test_sentry_certificate_grants_no_operator_access(tmp_path: Path) -> None:
     """A certificate from Dapr's Sentry must be valid for a replica, but must not authorize admin commands."""
     # The memory engine has no links between replicas, and the certificate must be valid nevertheless.

@@ -242,6 +242,7 @@ def get_in_flight_bytes(replica: Replica) -> float:
     return replica.metrics.registry.get_sample_value("callboard_sidecar_window_bytes") or 0
 
 
+@pytest.mark.slow
 async def test_stalled_stream_is_closed_to_free_send_window() -> None:
     """A sidecar that stops reading must not block other sidecars until the round timeout (SlowHostIsolation)."""
     types = tuple(f"{number:0100}" for number in range(250))
@@ -268,6 +269,7 @@ async def test_stalled_stream_is_closed_to_free_send_window() -> None:
             stalled.close()
 
 
+@pytest.mark.slow
 async def test_an_unexpected_log_error_does_not_stall_a_namespace(monkeypatch: pytest.MonkeyPatch) -> None:
     """An unexpected consensus error must start a new epoch, in which sidecars reconnect and are served."""
     report = make_report("10.0.0.1:50002", "Cart")

@@ -84,6 +84,7 @@ VIOLATIONS: dict[str, Callable[[int], dict[str, Any]]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("relayed", [False, True])
 @pytest.mark.parametrize("expected", VIOLATIONS)
@@ -111,6 +112,7 @@ async def test_host_cannot_report_for_another() -> None:
         assert "slot 0 of Cart belongs to another host" in (await guest.read_error()).text
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("relayed", [False, True])
 async def test_message_flood_is_throttled_without_loss(relayed: bool) -> None:
@@ -157,6 +159,7 @@ async def test_inbox_serves_streams_round_robin(monkeypatch: pytest.MonkeyPatch)
     assert handled == [1, 1, 2, 1]
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 async def test_long_reports_survive_a_leader_change(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(messages, "ITEMS_MAX", 2)
@@ -172,6 +175,7 @@ async def test_long_reports_survive_a_leader_change(monkeypatch: pytest.MonkeyPa
         assert sorted(slot for each in known for slot in each.holding.slots["Cart"]) == list(range(64))
 
 
+@pytest.mark.slow
 def test_largest_reports_are_within_the_limits() -> None:
     ids = tuple(f"{number:x}" for number in range(165_000))
     assert 0.95 < messages.count_id_bytes(ids) / messages.RETAINED_BYTES_MAX <= 1
@@ -182,6 +186,7 @@ def test_largest_reports_are_within_the_limits() -> None:
         assert convert.decode_renewal(convert.get_renewal(message)) == part
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.sampled_from("dtr"), min_size=3, max_size=9),
     st.sampled_from([0, 1]),

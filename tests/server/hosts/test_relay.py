@@ -48,6 +48,7 @@ def make_hello(name: str = "h1") -> relays_pb2.RelayedMessage:
     return relays_pb2.RelayedMessage(message=host_pb2.HostMessage(hello=convert.encode_hello(hello)))
 
 
+@pytest.mark.slow
 async def test_relay_carries_more_host_streams_than_the_grpc_stream_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(LeaderRunner, "receive", lambda *_, **__: None)  # open streams without creating members
     count = STREAMS_PER_CONNECTION_MAX + 100
@@ -121,6 +122,7 @@ async def read_message(stream: StreamCall, kind: str) -> host_pb2.ServerMessage:
                 return message
 
 
+@pytest.mark.slow
 async def test_a_relay_redials_a_silent_leader() -> None:
     async with ActorTestCluster(actors=[Cart], hosts=1, replicas=3) as cluster:
         leader = cluster.log.leader or ""

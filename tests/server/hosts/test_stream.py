@@ -175,6 +175,7 @@ async def test_leaderless_replica_does_not_report_missing_namespace(
             assert replica.explain_not_ready() == "no leader is known: an election"
 
 
+@pytest.mark.slow
 async def test_watch_sends_snapshot_then_deltas(replica: Replica) -> None:
     async with make_cart_host(replica, "h1"), open_channel(f"127.0.0.1:{replica.grpc_port}") as channel:
         unknown = host_pb2.WatchRequest(namespace="carts", protocol_version=9)

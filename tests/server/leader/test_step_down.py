@@ -84,6 +84,7 @@ async def test_unfit_replica_does_not_lead_and_reports_why(name: str, condition:
         assert any(text in each.what for each in diagnose(DiagnosticReport([ReplicaReport("h:1", reply)])))
 
 
+@pytest.mark.slow
 async def test_recovered_replica_does_not_depose_leader() -> None:
     async with make_cluster() as cluster:
         cluster.log.slow_down(FIRST, 1200)
@@ -125,6 +126,7 @@ async def test_quorum_checks_are_not_delayed_by_slow_leaders_health_checks() -> 
             await cluster.advance(1000)
 
 
+@pytest.mark.slow
 async def test_elections_stop_when_all_ports_are_unreachable() -> None:
     async with make_cluster() as cluster:
         for name in cluster.replicas:
@@ -134,6 +136,7 @@ async def test_elections_stop_when_all_ports_are_unreachable() -> None:
         assert any(each.leads() for each in cluster.replicas.values())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_blocked", [False, True])
 async def test_busy_leader_steps_down_only_if_its_port_is_blocked(is_blocked: bool) -> None:
     async with make_cluster() as cluster:
@@ -146,6 +149,7 @@ async def test_busy_leader_steps_down_only_if_its_port_is_blocked(is_blocked: bo
         work.cancel()
 
 
+@pytest.mark.slow
 async def test_leader_survives_one_pause_or_slow_follower() -> None:
     async with make_cluster() as cluster:
         await cluster.advance(3000)
@@ -162,6 +166,7 @@ async def test_leader_survives_one_pause_or_slow_follower() -> None:
         assert (count_step_downs(cluster), list_unready(cluster)) == (0, [follower])
 
 
+@pytest.mark.slow
 async def test_a_cancelled_proposal_does_not_depose_an_idle_leader() -> None:
     async with make_cluster() as cluster:
         await cluster.stop("host-1")
@@ -178,6 +183,7 @@ async def test_a_cancelled_proposal_does_not_depose_an_idle_leader() -> None:
         assert (count_step_downs(cluster), list_unready(cluster)) == (0, [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bug", ["", catching("leader_that_cannot_write_stays")])
 async def test_rejected_writes_depose_a_leader(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
     async with make_cluster() as cluster:

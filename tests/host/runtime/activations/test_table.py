@@ -103,6 +103,7 @@ async def test_slow_mass_deactivation_skips_no_hook(monkeypatch: pytest.MonkeyPa
     assert not host.holds()
 
 
+@pytest.mark.slow
 async def test_slow_handoff_with_progress_does_not_time_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sweeper, "PAUSE_MS", 2000)
     monkeypatch.setattr(Hooked, "idle_timeout_ms", 600_000)
@@ -151,6 +152,7 @@ async def test_eviction_skips_busy_actors() -> None:
     assert [await host.actor(Counter, "1").add(), await turn] == [3, 2]
 
 
+@pytest.mark.slow
 async def test_idle_timeout_warns_once_a_minute_per_type_about_running_tasks(caplog: pytest.LogCaptureFixture) -> None:
     host = SingleHost(Counter, Hooked)
     host.give()

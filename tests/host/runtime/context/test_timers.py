@@ -89,6 +89,7 @@ async def test_one_shot_timer_survives_late_renewal() -> None:
         assert len(ticks) == before + 10
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("timers", ["a", "ab"])
 async def test_busy_timers_do_not_prevent_idle_deactivation(timers: str, caplog: pytest.LogCaptureFixture) -> None:

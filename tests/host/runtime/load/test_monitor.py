@@ -258,6 +258,7 @@ class Parent(Actor):
         return await WAYS[way]()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", WAYS)
 async def test_cpu_bound_child_tasks_do_not_expire_lease(way: str) -> None:
     async with ActorTestCluster([Parent]) as cluster:

@@ -14,6 +14,7 @@ from callboard.testing import ActorTestCluster
 pytestmark = pytest.mark.virtual_time
 
 
+@pytest.mark.slow
 async def test_normal_return_resets_the_crash_count() -> None:
     starts, now = asyncio.Queue[float](), asyncio.get_running_loop().time
 

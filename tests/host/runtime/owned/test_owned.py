@@ -30,6 +30,7 @@ from callboard.testing.virtual_time import current_process
 from tests.support.owned_work import KEYS, Work, now_s
 
 
+@pytest.mark.slow
 async def test_owned_functions_restart_after_crash_and_old_owner_is_fenced() -> None:
     work = Work()
     function = owned("Work", keys=KEYS)(work.run)
@@ -47,6 +48,7 @@ async def test_owned_functions_restart_after_crash_and_old_owner_is_fenced() -> 
         assert sum(each.value for each in samples if each.labels == running) == len(KEYS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("grace_ms", [0, 4_000])
 async def test_move_waits_for_grace_period_and_cleanup(grace_ms: int) -> None:
     """An `@owned` function must start on its new host right after its grace period and cleanup end on the old host."""
@@ -80,6 +82,7 @@ async def test_returning_early_ends_grace_period() -> None:
         assert starts[-1] > asked_s
 
 
+@pytest.mark.slow
 async def test_lease_loss_cancels_function_without_grace_period_or_backoff() -> None:
     work = Work()
     async with ActorTestCluster([owned("Work", keys=["only"], grace_ms=60_000)(work.run)]) as cluster:
@@ -107,6 +110,7 @@ class SlowStore(MemoryStore):
         return await super().load(key, fence)
 
 
+@pytest.mark.slow
 async def test_slow_store_causes_no_crash_backoff() -> None:
     work, store = Work(), SlowStore()
     store.delay_s = 3
@@ -119,6 +123,7 @@ async def test_slow_store_causes_no_crash_backoff() -> None:
             await cluster.rejoin("host-1")
 
 
+@pytest.mark.slow
 async def test_hanging_write_that_records_clean_stop_times_out() -> None:
     work, store = Work(), SlowStore()
     function = owned("Work", keys=["only"], grace_ms=0)(work.run)
@@ -166,6 +171,7 @@ async def test_a_paused_owner_cleans_up_and_survives() -> None:
         assert work.ends[0] <= work.starts[1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("how", "grace_ms"), [("move", 0), ("stop", 0), ("stop", 60_000)])
 async def test_host_exits_if_function_ignores_cancellation(
     how: str, grace_ms: int, caplog: pytest.LogCaptureFixture
@@ -226,6 +232,7 @@ async def test_the_activation_limit_does_not_shorten_a_backoff() -> None:
     assert [round(later - earlier) for earlier, later in pairwise(starts)] == [1, 2]
 
 
+@pytest.mark.slow
 async def test_running_keys_track_key_query_and_survive_query_failures(caplog: pytest.LogCaptureFixture) -> None:
     work = Work()
     listed: Any = ["a", "", 7, ["x"], "b"]
@@ -292,6 +299,7 @@ async def test_stopping_host_starts_no_turns_during_cleanup() -> None:
         assert all(isinstance(each, CallError) for each in await calls)
 
 
+@pytest.mark.slow
 async def test_owned_function_starts_are_rate_limited() -> None:
     work = Work()
     async with ActorTestCluster([owned("Work", keys=map(str, range(200)))(work.run)]) as cluster:

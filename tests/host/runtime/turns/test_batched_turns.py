@@ -78,6 +78,7 @@ async def add_all(cluster: ActorTestCluster, *entries: str) -> list[Any]:
     return (await asyncio.gather(*calls, return_exceptions=True))[1:]
 
 
+@pytest.mark.slow
 async def test_queued_calls_share_bounded_commits_in_order(store: SlowStore) -> None:
     async with ActorTestCluster([Log], hosts=1, store=store) as cluster:
         entries = [str(number) for number in range(150)]

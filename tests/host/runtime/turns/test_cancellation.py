@@ -38,6 +38,7 @@ class Job(Actor):
             await lock.set(held=False)
 
 
+@pytest.mark.slow
 async def test_a_cancelled_turn_can_call_others_to_clean_up() -> None:
     async with ActorTestCluster(actors=[Lock, Job], hosts=2) as cluster:
         with pytest.raises(OutcomeUnknownError):

@@ -49,6 +49,7 @@ async def test_deadlock_error_names_the_blocking_turn(is_local: bool) -> None:
         await asyncio.gather(reverse, return_exceptions=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["ask", "listen"])
 async def test_inner_call_times_out_first(name: str, is_local: bool) -> None:
     async with ActorTestCluster([Peer], hosts=2) as cluster:

@@ -93,6 +93,7 @@ CHANGES: dict[str, Callable[[Booking], Any]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("source", ["turn", "task", "child of a finished task", "empty context"])
 @pytest.mark.parametrize("change", CHANGES)
 async def test_a_failed_turn_changes_nothing(cluster: ActorTestCluster, change: str, source: str) -> None:
@@ -159,6 +160,7 @@ async def test_external_callback_can_call_actor(cluster: ActorTestCluster) -> No
     assert await actors[0].context.actor(Booking, "a").read() == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", ["returns", "raises", "awaits the task"])
 async def test_a_background_task_cannot_commit_half_a_turn(cluster: ActorTestCluster, end: str) -> None:
     halfway, tasks = asyncio.Event(), list[asyncio.Task[None]]()
@@ -189,6 +191,7 @@ async def test_a_thread_may_use_the_state_during_its_turn(cluster: ActorTestClus
     assert await read(cluster) == ["booked"]
 
 
+@pytest.mark.slow
 async def test_on_activate_work_survives_failed_first_call(
     cluster: ActorTestCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -224,6 +227,7 @@ async def test_a_background_task_ends_with_its_activation(cluster: ActorTestClus
     assert Booking.log == ["connected", "closed", *["deactivated"] * (end not in {"lease loss", "failed turn"})]
 
 
+@pytest.mark.slow
 async def test_background_tasks_are_bounded_and_failures_logged(
     cluster: ActorTestCluster, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -86,6 +86,7 @@ async def test_turn_starts_with_activation_context_variables() -> None:
         assert (tenant.get(), language.get()) == ("none", "none")
 
 
+@pytest.mark.slow
 async def test_a_hook_that_takes_too_long_is_reported() -> None:
     async with ActorTestCluster(actors=[Mail]) as cluster:
         with pytest.raises(ActivationFailedError, match=r"hangs\.on_activate was still running after 600000 ms"):
@@ -167,6 +168,7 @@ class Stuck(Actor):
         await asyncio.Event().wait()
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 async def test_activation_and_deactivation_hooks_time_out(caplog: pytest.LogCaptureFixture) -> None:
     Stuck.begun.clear()

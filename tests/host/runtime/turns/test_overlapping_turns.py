@@ -45,6 +45,7 @@ class Tally(Actor):
         self.state["bad"] = bytes(2**24 + 1) if oversized else object()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hops", [0, 1])
 @pytest.mark.parametrize("period_ms", [350, 700])
 async def test_interleaved_self_calls_do_not_block_move(period_ms: int, hops: int) -> None:
@@ -75,6 +76,7 @@ async def test_self_call_during_deactivation_does_not_deadlock(*, deletes: bool,
         assert await tally.add() == (1 if deletes else 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("oversized", [False, True])
 async def test_unsavable_state_fails_overlapping_calls_but_not_later_calls(*, oversized: bool) -> None:
     async with ActorTestCluster([Tally]) as cluster:
