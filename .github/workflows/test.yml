@@ -36,7 +36,7 @@ jobs:
           cache-dependency-path: "**/go.sum"
       - run: git config --system --add safe.directory "$GITHUB_WORKSPACE"
       - if: matrix.python != '3.11'
-        run: make --keep-going lint test
+        run: make test lint
       - if: matrix.python == '3.11' # also the slow tier
         run: .ci/run
 
