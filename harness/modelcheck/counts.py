@@ -9,6 +9,7 @@ from pathlib import Path
 from harness.modelcheck.execute import Outcome
 from harness.modelcheck.manifest import Suite
 from harness.modelcheck.tools import TlaError
+from harness.modelcheck.verdict import list_stable_counts
 
 
 def update_counts(suite: Suite, outcomes: Sequence[Outcome]) -> list[str]:
@@ -20,8 +21,7 @@ def update_counts(suite: Suite, outcomes: Sequence[Outcome]) -> list[str]:
         config = suite.config(outcome.task.name)
         if config.simulate is not None:
             continue
-        output = outcome.run.output
-        counts = {"distinct": output.distinct, "generated": output.generated, "depth": output.depth}
+        counts = {name: getattr(outcome.run.output, name) for name in list_stable_counts(outcome.run)}
         known = {name: value for name, value in counts.items() if value is not None}
         if any(getattr(config, name) != value for name, value in known.items()):
             _rewrite(config.source, config.name, known)

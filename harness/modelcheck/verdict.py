@@ -7,7 +7,7 @@ import attrs
 from harness.modelcheck.cfgfile import Cfg
 from harness.modelcheck.manifest import Config
 from harness.modelcheck.tlc import Run, find_violated
-from harness.modelcheck.tools import TlaError
+from harness.modelcheck.tools import PINNED_TLC_REVISION, TlaError
 
 
 @attrs.frozen
@@ -93,9 +93,15 @@ def _find_uncovered(config: Config, run: Run) -> list[str]:
     return surprises
 
 
+def list_stable_counts(run: Run) -> tuple[str, ...]:
+    """Return the counts that must match the manifest. Releases of TLC differ in how often they generate a state."""
+    is_pinned = PINNED_TLC_REVISION in run.output.version
+    return ("distinct", "generated", "depth") if is_pinned else ("distinct", "depth")
+
+
 def _count_changes(config: Config, run: Run) -> list[str]:
     surprises = []
-    for field in ("generated", "distinct", "depth"):
+    for field in list_stable_counts(run):
         expected, got = getattr(config, field), getattr(run.output, field)
         if expected is None and field != "depth":
             surprises.append(f"the manifest has no count of {field} states (found {got}; --update-counts writes it)")

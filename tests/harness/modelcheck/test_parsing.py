@@ -133,7 +133,7 @@ def config() -> Config:
     return attrs.evolve(load_suite(Path(__file__).parent / "specs").config("MCCounter"), coverage=False)
 
 
-GOOD_OUTPUT = Output(finished=True, generated=9, distinct=8, depth=8)
+GOOD_OUTPUT = Output(finished=True, generated=9, distinct=8, depth=8, version="TLC2 Version 2.15 (rev: d5b5a7f)")
 
 
 def test_tlc_run_passes_only_with_success_message_and_clean_exit(config: Config) -> None:
@@ -152,6 +152,12 @@ def test_state_count_that_differs_from_the_manifest_is_reported(config: Config, 
     setattr(output, field, 7)
     verdict = check_run(config, CFG, run(0, output))
     assert verdict.surprises[0].startswith(f"{field} is 7")
+
+
+def test_another_tlc_may_generate_more_duplicates_but_no_other_states(config: Config) -> None:
+    output = attrs.evolve(GOOD_OUTPUT, version="TLC2 Version 2.20", generated=10)
+    assert check_run(config, CFG, run(0, output)).ok
+    assert not check_run(config, CFG, run(0, attrs.evolve(output, distinct=9))).ok
 
 
 def test_coverage_must_be_reported_and_complete(config: Config) -> None:
