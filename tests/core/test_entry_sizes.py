@@ -157,6 +157,7 @@ def request_alternate_slots(kinds: int) -> int:
     return commands
 
 
+@pytest.mark.slow
 def test_fencing_token_commands_fit_entry_after_restore() -> None:
     assert request_alternate_slots(kinds=4) > 2
 

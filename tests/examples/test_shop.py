@@ -118,6 +118,7 @@ async def test_a_repeated_reservation_keeps_its_price(shop: ModuleType) -> None:
         assert await stock.reserve("order", 3) == 750
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("names", [("", "tea"), ("a" * 10_000, "tea"), ("alice", "")])
 async def test_an_order_with_an_impossible_name_changes_nothing(shop: ModuleType, names: tuple[str, str]) -> None:
     async with ActorTestCluster([shop.Account, shop.Stock, shop.Order], store=SqliteStore(shop.DATABASE)) as cluster:

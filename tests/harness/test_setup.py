@@ -186,6 +186,7 @@ def test_concurrent_setups_install_once(checkout: Checkout) -> None:
     assert len(checkout.pop_installed()) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("version", "supported"), [("3.11.2", True), ("3.12.0", False), ("3.12.2", False), ("3.12.3", True)]
 )

@@ -270,6 +270,7 @@ async def test_overloaded_actor_is_reported_but_not_moved() -> None:
         assert loads == pytest.approx([0.8, 0.8 / 3], rel=0.05)
 
 
+@pytest.mark.slow
 async def test_cpu_time_is_charged_to_its_actor() -> None:
     async with ActorTestCluster([Worker], slot_bits=SLOT_BITS) as cluster:
         await cluster.advance(2_000)  # the first window begins with a renewal
@@ -281,6 +282,7 @@ async def test_cpu_time_is_charged_to_its_actor() -> None:
         assert shares == pytest.approx([0.25, 0.75], abs=0.03)
 
 
+@pytest.mark.slow
 async def test_manual_actor_move_swaps_exactly_one_pair_of_slots() -> None:
     async with ActorTestCluster([Worker], hosts=2) as cluster:
         (actor_id,), before = find_actors(cluster, "host-1"), get_namespace(cluster).tables["Worker"].owners
@@ -342,6 +344,7 @@ async def test_drain_times_out_turn_retained_after_swap() -> None:
         assert isinstance(call.exception(), OutcomeUnknownError)
 
 
+@pytest.mark.slow
 async def test_manual_actor_move_does_not_undo_earlier_moves() -> None:
     async with ActorTestCluster([Worker], hosts=2, slot_bits=4) as cluster:
         by_slot = {slot_of("Worker", each, 4): each for each in find_actors(cluster, "host-1", 60)}
@@ -390,6 +393,7 @@ async def test_ineligible_move_is_rejected(mark: dict[str, Any], target: tuple[s
             await move(cluster, actor_id, *target)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dead", ["host-1", "host-2"])
 async def test_move_needs_connected_hosts(dead: str) -> None:
     async with ActorTestCluster([Worker], hosts=2) as cluster:

@@ -119,6 +119,7 @@ async def test_redirect_to_foreign_cluster_is_rejected(has_met_cluster: bool) ->
         assert list(stranger.state.host_namespaces) == ["default"]
 
 
+@pytest.mark.slow
 async def test_follower_does_not_relay_to_foreign_cluster() -> None:
     async with open_datacenter() as center:
         stranger = await center.start_cluster("s")

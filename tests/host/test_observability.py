@@ -180,6 +180,7 @@ async def test_turn_that_ignores_deadline_is_reported(caplog: pytest.LogCaptureF
         await cluster.advance(100_000)
 
 
+@pytest.mark.slow
 async def test_stall_warning_distinguishes_busy_from_frozen(caplog: pytest.LogCaptureFixture) -> None:
     async with ActorTestCluster(actors=[Order, Stock]) as cluster:
         process = cluster.processes["host-1"]

@@ -52,6 +52,7 @@ def run_script(cluster: str) -> int:
         return router.run(counter.double(21))
 
 
+@pytest.mark.slow
 async def test_a_script_calls_actors() -> None:
     async with run_replica() as replica, make_host(replica, "h", Counter, store=MemoryStore()):
         cluster = f"127.0.0.1:{replica.grpc_port}"
@@ -61,6 +62,7 @@ async def test_a_script_calls_actors() -> None:
             router.run(router.actor(Counter, "a").double(1))
 
 
+@pytest.mark.slow
 async def test_router_ready_succeeds_or_reports_reason() -> None:
     async with run_replica() as replica, make_host(replica, "h", Counter, store=MemoryStore()):
         async with Router(cluster=f"127.0.0.1:{replica.grpc_port}") as router:

@@ -125,6 +125,7 @@ async def test_restore_after_2038_takes_over_old_store(year: int) -> None:
         assert cluster.clock.now_ms() - restored_ms >= old.lease_ms
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("restores", [True, False], ids=["restore", "memory-engine"])
 @pytest.mark.parametrize("year", [2027, 2039])
 async def test_fencing_tokens_rise_across_successive_clusters(year: int, restores: bool) -> None:

@@ -147,6 +147,7 @@ async def test_lone_replica_without_its_files_serves_only_reads(loss: str, tmp_p
         assert result.exit_code == 0, result.output
 
 
+@pytest.mark.slow
 @pytest.mark.catches("stalled_disk_blocks_the_loop")
 async def test_event_loop_blocked_by_a_stalled_disk_is_detected(disk: FaultyDisk, tmp_path: Path) -> None:
     disk.hang_s = 0.6

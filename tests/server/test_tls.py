@@ -95,6 +95,7 @@ def test_invalid_renewal_of_client_or_server_only_certificate_is_ignored(
     assert certificates.current().certificate == files.certificate.read_bytes()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("intermediate", [False, True])
 def test_ca_expiring_before_certificate_is_reported(tmp_path: Path, intermediate: bool) -> None:
     identity, root = replica_identity("r1"), CertificateAuthority()

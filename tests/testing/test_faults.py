@@ -184,6 +184,7 @@ async def test_running_calls_finish_during_graceful_shutdown() -> None:
         assert await asyncio.gather(*calls) == [1] * len(calls), "a turn ran twice"
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 async def test_second_ctrl_c_cancels_running_turns(caplog: pytest.LogCaptureFixture) -> None:
     async with ActorTestCluster([Cart], hosts=2) as cluster:
@@ -263,6 +264,7 @@ async def look_up(cluster: ActorTestCluster, replica: str, *, linearizable: bool
     return admin_pb2.LookupReply.FromString(reply).host
 
 
+@pytest.mark.slow
 async def test_quorum_loss_fails_linearizable_lookups_and_routers_try_other_replicas() -> None:
     async with ActorTestCluster([Cart], replicas=3) as cluster:
         router = cluster._router

@@ -209,6 +209,7 @@ def test_generated_arguments_keep_the_rules_of_pydantic() -> None:
     check_values(Tagged)
 
 
+@pytest.mark.slow
 def test_numbers_are_generated_between_close_or_inexact_limits() -> None:
     rate = Annotated[Decimal, pydantic.Field(gt=Decimal("0.001"), lt=Decimal("0.002"))]
 

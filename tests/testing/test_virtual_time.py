@@ -47,6 +47,7 @@ async def test_time_advances_exactly_to_the_next_timer() -> None:
     assert now() == start_s + HOUR_S
 
 
+@pytest.mark.slow
 async def test_timers_fire_on_time_despite_cancellations() -> None:
     loop, random, late_s = virtual_loop(), Random(1), list[float]()
     for _ in range(5000):

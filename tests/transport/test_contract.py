@@ -690,6 +690,7 @@ async def check_identities(world: World, tmp_path: Path) -> None:
         await _assert_cannot_connect(world.client.dial(address, message_bytes=MESSAGE_BYTES))
 
 
+@pytest.mark.slow
 async def test_intermediate_cas_are_accepted(tmp_path: Path) -> None:
     """Certificates from an intermediate CA must be accepted, because Dapr and many corporate PKIs issue them."""
     root_ca, host = CertificateAuthority(), HostIdentity("shop", "b")

@@ -32,6 +32,7 @@ def _identity(*names: str) -> Identity:
     return CertificateInfo(frozenset(names), may_issue=False, not_before_s=0, not_after_s=0).identity()
 
 
+@pytest.mark.slow
 @given(IDENTITIES)
 def test_certificate_names_determine_the_identity(identity: ReplicaIdentity | HostIdentity) -> None:
     """Unrelated names, uppercase letters and a trailing dot do not change the identity."""
@@ -39,6 +40,7 @@ def test_certificate_names_determine_the_identity(identity: ReplicaIdentity | Ho
     assert _identity(*(f"{name.upper()}." for name in identity.names), "console.example.org", "10.0.0.1") == identity
 
 
+@pytest.mark.slow
 @given(IDENTITIES, IDENTITIES)
 def test_certificate_with_two_identities_is_rejected(one: HostIdentity, other: HostIdentity) -> None:
     # Only replicas may share a certificate.

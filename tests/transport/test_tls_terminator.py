@@ -175,6 +175,7 @@ async def test_a_client_that_never_reads_is_disconnected(tmp_path: Path, monkeyp
         stalled.close()
 
 
+@pytest.mark.slow
 async def test_client_count_is_limited_by_descriptors(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     ca = CertificateAuthority()
     certificates = CertificateReloader(ca.write(tmp_path, OperatorIdentity("h1")))

@@ -179,6 +179,7 @@ async def test_tls_calls_work_with_an_unusable_temporary_directory(
     assert not list_files(temporary, "*/*")
 
 
+@pytest.mark.slow
 async def test_tls_calls_work_with_a_full_temporary_directory(
     own: CertificateReloader, temporary: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

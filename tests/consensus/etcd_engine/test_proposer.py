@@ -202,6 +202,7 @@ async def fails_within_schedules(alter: Callable[[rpc.TxnRequest], None]) -> boo
     return False
 
 
+@pytest.mark.slow
 async def test_append_without_checking_the_log_head_is_detected() -> None:
     assert await fails_within_schedules(forget_the_head)
 

@@ -90,6 +90,7 @@ async def test_missing_retry_of_a_split_vote_is_detected(monkeypatch: pytest.Mon
         await test_a_split_vote_is_retried_before_an_election_timeout()
 
 
+@pytest.mark.slow
 async def test_snapshot_replaces_entries_of_deposed_leader() -> None:
     """A deposed leader must not commit entries that conflict with the new leader's log (PySyncObj defect V2)."""
     async with EngineCluster(settings=SMALL) as cluster:
@@ -276,6 +277,7 @@ async def test_acknowledged_commands_survive_power_loss() -> None:
             assert_outcomes(await wait_for_agreement(cluster), commands[: len(ends)], ends, others=[b"after"])
 
 
+@pytest.mark.slow
 async def test_unsynced_writes_are_synced_after_restart() -> None:
     # A replica crashes between write and sync, restarts, acknowledges the entry and then loses power.
     for seed in range(3):
@@ -603,6 +605,7 @@ async def test_unrestorable_snapshot_prevents_startup(monkeypatch: pytest.Monkey
             await cluster.start("r1")
 
 
+@pytest.mark.slow
 async def test_nothing_is_ever_pickled_or_unpickled(monkeypatch: pytest.MonkeyPatch) -> None:
     def reject_pickle(*_arguments: object, **_options: object) -> object:
         raise AssertionError("pickle was used")

@@ -105,6 +105,7 @@ async def _crash_leader_during_catch_up(messages: int) -> None:
         assert await wait_for_agreement(cluster) == [b"held by all", b"acknowledged"]
 
 
+@pytest.mark.slow
 async def test_replica_that_was_not_told_of_a_replacement_is_excluded() -> None:
     async with EngineCluster() as cluster:
         await cluster.append(b"x")
@@ -182,6 +183,7 @@ async def test_reused_replacement_ticket_is_rejected_even_after_restart(tmp_path
         assert await wait_for_agreement(cluster) == [b"before"], "the replica did not recover with a new ticket"
 
 
+@pytest.mark.slow
 async def test_replacement_accepts_no_entries_until_peers_know_it() -> None:
     # Until every peer knows the replacement, a majority could admit a second directory created from the same ticket.
     async with EngineCluster() as cluster:

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections import Counter
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from callboard.core.hosts.spreading import EXCESS_HOSTS_MAX, plan_redirects
 
 
+@pytest.mark.slow
 @given(st.lists(st.integers(0, 700), min_size=1, max_size=5))
 def test_redirects_converge_to_fair_shares(counts: list[int]) -> None:
     streams = {f"r{number}": count for number, count in enumerate(counts)}

@@ -56,6 +56,7 @@ def test_restart_is_no_copy_however_late_its_last_report_is() -> None:
         assert not list_alarms(lambda now: "s@old" if now < 30 else "s@new", cut_off), "a false alarm"
 
 
+@pytest.mark.slow
 def test_repeated_restarts_are_no_copies() -> None:
     for every_s in range(1, 40):
         assert not list_alarms(lambda now: f"s@{now // every_s}", lambda now: f"s@{(now - 6) // every_s}")  # noqa: B023

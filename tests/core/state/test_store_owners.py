@@ -317,6 +317,7 @@ def test_cluster_reclaims_its_store_after_each_database_failover(is_set: bool) -
     assert log.batch(host("c", evolve(OTHER, owner=f"other/1{FAILOVER}3"))).code is ResultCode.CONFLICT
 
 
+@pytest.mark.slow
 @given(st.lists(st.sampled_from(["fail over", "lose writes", "read"]) | st.integers(0, 3), max_size=30), st.booleans())
 @example(["fail over", "read", "fail over", "read", 1, 0], False)
 @example(["lose writes", "read", "fail over", "read", 1, 0], True)

@@ -21,6 +21,7 @@ async def wait_for_exit(one: Process) -> None:
     await wait_until(lambda: one.exit_code is not None, what="the end of the process")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hidden_by", ["nothing", "start", "kill"])
 async def test_an_unexpected_exit_is_reported_once(hidden_by: str, tmp_path: Path) -> None:
     exiting = make_process(tmp_path, "import sys; sys.exit(7)")

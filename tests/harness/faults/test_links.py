@@ -85,6 +85,7 @@ async def test_black_hole_delays_close_until_healed(stream: str, tmp_path: Path)
         writer.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "degrade",
     [lambda link: link.delay(FOREVER_MS, 1000), lambda link: link.throttle(1), lambda link: link.slice(3)],

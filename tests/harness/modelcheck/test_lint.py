@@ -147,6 +147,7 @@ def test_tlc_view_that_always_hides_a_variable_is_reported() -> None:
     assert list(lint_view(VIEW.replace(", now>>", ">>"), "View")) == ["view View does not mention now"]
 
 
+@pytest.mark.slow
 def test_a_new_action_that_the_proof_lacks_is_reported() -> None:
     path = REPOSITORY / "tla" / "leases" / "LeasesProof.tla"
     action = "\\* @actor: everybody\n\\* Breaks the leases.\nSelfRenew == base' = hostClock\n"
@@ -190,6 +191,7 @@ def test_action_added_to_both_spec_and_model_is_accepted(line: str) -> None:
     assert not list(lint_next(read_module(path), changed))
 
 
+@pytest.mark.slow
 def test_condition_in_spec_next_that_the_model_lacks_is_reported() -> None:
     path = REPOSITORY / "tla" / "handoff" / "MCExclusiveHandoff.tla"
     changed = replace_once(
@@ -215,6 +217,7 @@ def lint_user_model(directory: Path, text: str, cfg: str = "") -> list[str]:
     return list(lint_model(directory / "Own.tla", parse_cfg(cfg), REPOSITORY / "tla"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("text", [" EXTENDS TLC, \\* and\n  MCLeases", "L == INSTANCE MCLeases"])
 def test_imports_of_user_model_are_linted(tmp_path: Path, text: str) -> None:
     leases = read_module(REPOSITORY / "tla" / "leases" / "Leases.tla")

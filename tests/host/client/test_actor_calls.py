@@ -116,6 +116,7 @@ async def test_slow_reader_does_not_time_out_stateful_stream(reader: str) -> Non
             assert taken == 70
 
 
+@pytest.mark.slow
 async def test_an_actor_calls_others_through_its_context() -> None:
     async with ActorTestCluster(actors=[Session], hosts=3) as cluster:
         first = cluster.client.actor(Session, "a")
@@ -126,6 +127,7 @@ async def test_an_actor_calls_others_through_its_context() -> None:
         assert failed.value.__cause__.error_type == ReentrancyError.__name__
 
 
+@pytest.mark.slow
 async def test_an_abandoned_call_cancels_its_turn(session: Session) -> None:
     call = asyncio.ensure_future(session.think())
     await asyncio.sleep(0.1)
@@ -139,6 +141,7 @@ async def test_an_abandoned_call_cancels_its_turn(session: Session) -> None:
     assert await session.pass_on([]), "the actor no longer serves calls"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("timeout_s", "error"), [(None, OutcomeUnknownError), (1.5, TimeoutError)])
 async def test_later_calls_to_unresponsive_host_fail_definitely(
     timeout_s: float | None, error: type[Exception]
@@ -156,6 +159,7 @@ async def test_later_calls_to_unresponsive_host_fail_definitely(
         assert await session.pass_on([]) == ["a"]
 
 
+@pytest.mark.slow
 async def test_streamed_results_apply_backpressure(session: Session) -> None:
     assert [part async for part in session.reply(100)] == [str(part) for part in range(100)]
     parts = session.reply(1_000)
@@ -252,6 +256,7 @@ class Lobby(Actor):
             self.left.append(number)
 
 
+@pytest.mark.slow
 async def test_all_streams_clean_up_when_actor_moves() -> None:
     Lobby.left.clear()
     async with ActorTestCluster(actors=[Lobby], hosts=2) as cluster:
@@ -281,6 +286,7 @@ class Batch(Actor):
         self.reports = before + 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("reentrant", "reports"), [(False, 3), (True, 1)])
 async def test_parallel_calls_back_to_actor_overlap_only_if_it_is_reentrant(
     reentrant: bool, reports: int, monkeypatch: pytest.MonkeyPatch
@@ -357,6 +363,7 @@ async def test_frozen_dataclass_exception_from_on_activate_reaches_caller() -> N
         assert failed.value.error_type.endswith("ClosedError")
 
 
+@pytest.mark.slow
 async def test_generated_host_name_skips_used_names() -> None:
     async with ActorTestCluster(actors=[Hall], hosts=1) as cluster:
         await cluster.add_host("host-2")

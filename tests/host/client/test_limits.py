@@ -15,6 +15,7 @@ from tests.support.cart import Cart
 from tests.support.endless import Endless, start_endless_call
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 async def test_the_owner_hint_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(invoker, "HINTS_MAX", 2)

@@ -31,6 +31,7 @@ class Job(Actor):
         self.runs += 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("restart", "runs"), [(False, 3), (True, 0)])
 async def test_setting_reminder_again_with_same_period_keeps_its_due_time(restart: bool, runs: int) -> None:
     async with ActorTestCluster([Job]) as cluster:

@@ -151,6 +151,7 @@ async def test_an_argument_with_a_named_zone_is_rejected() -> None:
             await cluster.client.actor(Product, "a").put(Validated(), datetime(2026, 1, 2, tzinfo=ZoneInfo("CET")))
 
 
+@pytest.mark.slow
 async def test_misspelled_attribute_fails_despite_post_init() -> None:
     async with ActorTestCluster([Product]) as cluster:
         with pytest.raises(ActorFailedError, match=r"state\.price\.cnets` would be lost"):

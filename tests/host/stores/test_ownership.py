@@ -56,6 +56,7 @@ async def test_each_cluster_waits_for_previous_leases(caplog: pytest.LogCaptureF
     )
 
 
+@pytest.mark.slow
 async def test_dev_server_announces_takeover_wait_once(capsys: pytest.CaptureFixture[str]) -> None:
     async def watch(cluster: ActorTestCluster) -> None:
         announced = set[str]()
@@ -122,6 +123,7 @@ async def test_wall_clock_continues_when_store_is_reused() -> None:
         assert await other.client.actor(Alarm, "a").look() == (dates[0] - timedelta(days=1), 0)
 
 
+@pytest.mark.slow
 async def test_second_cluster_cannot_take_store_in_use() -> None:
     store = MemoryStore()
     async with ActorTestCluster(actors=[Cart], hosts=2, store=store) as first:
@@ -184,6 +186,7 @@ class LateStore(MemoryStore):
         return self._ownerships[NAMESPACE]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("apart_ms", [0, 15_000])
 async def test_host_joins_after_reading_stale_ownership(apart_ms: int) -> None:
     store = LateStore()

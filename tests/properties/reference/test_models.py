@@ -63,6 +63,7 @@ def test_deadlines_match_the_model(settings: HandoffSettings, base_ms: int | Non
     assert found == Deadlines(int(admits), int(cancels), int(expiry))
 
 
+@pytest.mark.slow
 @given(settings_)
 def test_lease_waits_match_exact_arithmetic(settings: HandoffSettings) -> None:
     times = as_times(settings)

@@ -142,6 +142,7 @@ async def test_restoring_resize_file_starts_new_generation(tmp_path: Path) -> No
         assert third.state.generation > new.state.generation
 
 
+@pytest.mark.slow
 async def test_interrupted_resize_resumes_only_in_successor(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """An interrupted resize must be resumable from its saved state, but only on the replicas that it was moving to."""
     # The response to `EndGroup` is lost, and the former replicas stop. All namespaces were deleted beforehand, so the

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from callboard.core.dapr.events import Phase
 from callboard.core.state.sidecar_records import SidecarMember, SidecarRecord
 from callboard.server.dapr.generated import placement_pb2
@@ -16,6 +18,7 @@ def make_fleet(hosts: int) -> dict[str, SidecarMember]:
     return {name: SidecarMember(SidecarRecord(name, f"shop-{i:04}", TYPES), i + 1) for i, name in enumerate(names)}
 
 
+@pytest.mark.slow
 def test_a_thousand_hosts_with_twenty_types_fit_one_message() -> None:
     payload = encode_update_order(7, make_fleet(1000), 100)
     assert len(payload) < ORDER_BYTES_MAX

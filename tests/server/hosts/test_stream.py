@@ -61,6 +61,7 @@ def make_cart_host(replica: Replica, name: str, store_id: str = "store", **optio
     return make_host(replica, name, Cart, store=store, namespace="carts", **options)
 
 
+@pytest.mark.slow
 async def test_removed_host_rejoins_as_new_incarnation() -> None:
     """A removed host that is still running must rejoin and get its slots back before its old lease would expire."""
     # Closing the old stream often loses the deregistration, so the host repeats it on the next stream.
@@ -96,6 +97,7 @@ async def test_concurrent_joins_agree_on_one_store(replica: Replica) -> None:
     await asyncio.gather(*(each.kill() for each in hosts))
 
 
+@pytest.mark.slow
 async def test_tables_are_encoded_once_for_all_recipients(monkeypatch: pytest.MonkeyPatch) -> None:
     encode, encoded = convert.encode_delta, Counter[tuple[int, int]]()
 

@@ -80,6 +80,7 @@ def test_each_allowed_anomaly_has_an_explained_counterexample() -> None:
     assert {name for each in list_targets(Path("placement")) for name in each.counterexamples.values()} <= TOURS.keys()
 
 
+@pytest.mark.slow
 def test_the_readme_shows_the_published_run() -> None:
     results = msgspec.json.decode(PUBLISHED_RESULTS.read_bytes(), type=list[Result])
     assert format_markdown(results) in (REPOSITORY / "README.md").read_text()

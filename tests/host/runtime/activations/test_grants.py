@@ -50,6 +50,7 @@ async def test_late_renewal_does_not_shorten_later_on_deactivate() -> None:
     assert Worker.log == ["moved begins", "moved"]
 
 
+@pytest.mark.slow
 async def test_queued_calls_are_redirected_before_turn_ends() -> None:
     host = make_host()
     running = await host.begin(host.actor(Worker).work("one"))

@@ -66,6 +66,7 @@ async def test_move_waits_for_grace_period_and_cleanup(grace_ms: int) -> None:
             assert start + grace_ms / 1000 + 3 <= end <= following < end + 1.5
 
 
+@pytest.mark.slow
 async def test_returning_early_ends_grace_period() -> None:
     starts = []
 
@@ -307,6 +308,7 @@ async def test_owned_function_starts_are_rate_limited() -> None:
     assert max(Counter(work.starts).values()) <= 50
 
 
+@pytest.mark.slow
 async def test_actor_state_with_same_name_is_not_overwritten(caplog: pytest.LogCaptureFixture) -> None:
     work, store, key = Work(), MemoryStore(), ActorKey("default", "Work", "only")
     await store.commit(Commit(key, b"state", expected_version=0, fence=0))

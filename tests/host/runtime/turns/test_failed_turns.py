@@ -121,6 +121,7 @@ async def test_a_failed_turn_changes_nothing(cluster: ActorTestCluster, change: 
     assert await read(cluster) == ["tick", "expire"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["cancelled", "raises", "returns", "plain executor", "held reference"])
 async def test_a_thread_cannot_overwrite_a_later_turn(cluster: ActorTestCluster, how: str) -> None:
     started, proceed, threads = asyncio.Event(), threading.Event(), list[asyncio.Future[None]]()
@@ -209,6 +210,7 @@ async def test_on_activate_work_survives_failed_first_call(
     assert await read(cluster) == ["timer", "task"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", ["deactivate", "move", "stop", "lease loss", "failed turn"])
 async def test_a_background_task_ends_with_its_activation(cluster: ActorTestCluster, end: str) -> None:
     async def start(actor: Booking) -> None:
@@ -241,6 +243,7 @@ async def test_background_tasks_are_bounded_and_failures_logged(
         await play(cluster, lambda actor: [actor.context.start_task(asyncio.sleep(1)) for _ in range(1001)])
 
 
+@pytest.mark.slow
 async def test_long_turn_is_notified_of_move(cluster: ActorTestCluster) -> None:
     async def work(actor: Booking) -> None:
         actor.events.append(str(actor.context.leaving))

@@ -70,6 +70,7 @@ async def test_an_activation_deadlock_fails_immediately() -> None:
             await cluster.client.actor(Asks, "a").name()
 
 
+@pytest.mark.slow
 async def test_a_deactivation_deadlock_fails_immediately() -> None:
     async with ActorTestCluster(actors=[Deregistration], hosts=2) as cluster:
         await cluster.client.actor(Deregistration, "a").end()

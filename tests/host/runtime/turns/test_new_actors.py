@@ -65,6 +65,7 @@ class SlowStore(MemoryStore):
         return await super().load(key, fence)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [Lot, LotWithHooks])
 @pytest.mark.parametrize(("name", "timeout_ms"), [("read", 1_000), ("peek", 1_000), ("fail", 5_000)])
 async def test_unsuccessful_call_stores_nothing(kind: type[Lot], name: str, timeout_ms: int) -> None:
@@ -76,6 +77,7 @@ async def test_unsuccessful_call_stores_nothing(kind: type[Lot], name: str, time
         assert not await cluster.store.list_actors(ActorQuery("default", kind.__name__))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [Lot, LotWithHooks])
 @pytest.mark.parametrize("name", ["read", "peek"])
 async def test_returned_default_survives_a_crash(kind: type[Lot], name: str) -> None:

@@ -61,6 +61,7 @@ async def test_a_stream_saves_only_one_change_ahead_of_its_reader() -> None:
         assert await tickets.take(1) == 3
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 async def test_stream_does_not_commit_past_unread_results() -> None:
     async with ActorTestCluster([Tickets], hosts=1) as cluster:
