@@ -80,6 +80,7 @@ async def test_order_completes_after_crash_at_any_step(shop: ModuleType, monkeyp
         assert database.execute("SELECT sum(cents) FROM booking").fetchone() == (500,)
 
 
+@pytest.mark.slow
 async def test_shop_commands_work_without_an_event_loop(shop: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
     async with run_replica(memory_settings()) as replica:
         cluster, actors = f"127.0.0.1:{replica.grpc_port}", [shop.Account, shop.Stock, shop.Order]
@@ -117,6 +118,7 @@ async def test_a_repeated_reservation_keeps_its_price(shop: ModuleType) -> None:
         assert await stock.reserve("order", 3) == 750
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("names", [("", "tea"), ("a" * 10_000, "tea"), ("alice", "")])
 async def test_an_order_with_an_impossible_name_changes_nothing(shop: ModuleType, names: tuple[str, str]) -> None:
     async with ActorTestCluster([shop.Account, shop.Stock, shop.Order], store=SqliteStore(shop.DATABASE)) as cluster:
