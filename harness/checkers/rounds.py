@@ -17,6 +17,9 @@ class StreamRecord:
     """A sidecar's stream. `owed` maps each unacknowledged message to whether it has been written yet."""
 
     name: str
+    types: tuple[str, ...]
+    changed: bool = False
+    """Whether the sidecar has reported other actor types since its last unlock was sent."""
     newest: Sent | None = None
     owed: dict[Sent, bool] = field(factory=dict)
     owed_since_ms: int = 0
@@ -37,9 +40,9 @@ class RoundChecker:
     _members: dict[int, StreamRecord] = field(init=False, factory=dict)
     _waiting_from_ms: int = field(init=False, default=0)
 
-    def on_opened(self, stream_id: int, name: str) -> None:
+    def on_opened(self, stream_id: int, report: SidecarReport) -> None:
         """Track a new sidecar stream."""
-        self.streams[stream_id] = StreamRecord(name)
+        self.streams[stream_id] = StreamRecord(report.name, report.actor_types)
         if self.round_version is not None:
             self.saw("a sidecar comes during a round")
 
@@ -55,9 +58,12 @@ class RoundChecker:
             record.owed[phase, version] = True
 
     def on_report(self, stream_id: int, report: SidecarReport) -> None:
-        """Apply the acknowledgements in a sidecar's report."""
+        """Apply the acknowledgements or the actor types in a sidecar's report."""
         record = self.streams[stream_id]
         phase = ACKNOWLEDGED_PHASE.get(report.operation)
+        if phase is None and report.actor_types != record.types:
+            record.types = report.actor_types
+            record.changed = True
         if report.operation is HostOperation.UNKNOWN:
             record.owed = {sent: written for sent, written in record.owed.items() if not written}
         elif phase is not None and record.newest is not None and report.version == record.newest[1]:
@@ -73,13 +79,15 @@ class RoundChecker:
         record.owed = {sent: written for sent, written in record.owed.items() if sent[1] == version}
         record.owed[phase, version] = False
         record.owed_since_ms = now_ms
+        if phase is Phase.UNLOCK:
+            record.changed = False
 
     def _check(self, stream_id: int, record: StreamRecord, phase: Phase, version: int, now_ms: int) -> None:
         newest = record.newest
         if phase is Phase.LOCK:
             if newest is not None and newest[0] is not Phase.UNLOCK:
                 raise PropertyViolation("BarrierOrder", f"{record.name} gets lock {version} after {newest}")
-            again = self.settings.repeat_push_ms > 0  # old sidecars get a push a second time
+            again = record.changed or self.settings.repeat_push_ms > 0  # old sidecars get a push a second time
             if newest is not None and (version < newest[1] or (version == newest[1] and not again)):
                 raise PropertyViolation("TableMonotonic", f"{record.name} gets lock {version} after {newest}")
             if self.round_version not in {None, version}:

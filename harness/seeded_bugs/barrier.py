@@ -222,6 +222,18 @@ class ForgetsQueuedStreams(BarrierNamespace):
             self._unchecked = {}
 
 
+@register_replacement(
+    "returned_types_get_no_unlock", "Convergence", origin="callboard 1.0.0rc4: workflows stay pending"
+)
+@define(eq=False)
+class IgnoresRevertedChanges(BarrierNamespace):
+    """A sidecar whose actor types vanish and return before the next batch is not unlocked again."""
+
+    def _push_to_unchanged(self, now_ms: int) -> None:
+        self._unchecked = {number: stream for number, stream in self._unchecked.items() if not stream.admitted}
+        super()._push_to_unchanged(now_ms)
+
+
 @bug("BarrierOrder", origin="Dapr staleunlock: an unlock of an older round counts")
 def acknowledgement_without_version(patched: pytest.MonkeyPatch) -> None:
     """The version in an acknowledgement is ignored."""

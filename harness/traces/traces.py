@@ -44,6 +44,9 @@ NEVER: Mapping[str, Mapping[str, str]] = {
         "Cut": "a partition appears as messages that are never received",
         "Heal": "enabled only after Cut",
     },
+    "BarrierDissemination": dict.fromkeys(
+        ("TypesReturn", "RecvReport"), "the traced sidecars never change their types"
+    ),
     "RaftMembership": {
         **dict.fromkeys(("Call", "Submit", "SubmitExpiry", "AppendSubmitted", "Reply"), _SERVICE),
         **dict.fromkeys(("TakeBackup", "Restore"), _RESTORES),

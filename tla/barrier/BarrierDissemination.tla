@@ -6,7 +6,8 @@
 (* removals, and distributes it in a three-phase round. Every              *)
 (* participating stream acknowledges every phase. A host that reconnects   *)
 (* without changing the table is pushed the newest table separately,       *)
-(* between rounds.                                                         *)
+(* between rounds. So is a host whose actor types change and change back:  *)
+(* a sidecar tells Dapr's Scheduler its types only when it is unlocked.    *)
 (*                                                                         *)
 (* Modelled: stream failures that the two ends notice at different times;  *)
 (* messages that are lost with their stream or arrive after those of a     *)
@@ -16,7 +17,8 @@
 (* version.                                                                *)
 (*                                                                         *)
 (* Not modelled: the wire format, multiple namespaces, hosts without actor *)
-(* types, clocks (a timeout may fire whenever an acknowledgement is        *)
+(* types, changes of types that last (they are committed like additions),  *)
+(* clocks (a timeout may fire whenever an acknowledgement is               *)
 (* outstanding), consensus (see ReplicatedLog), relays (a stream ends with *)
 (* its leader, the harder case for the host), and deposed leaders that     *)
 (* keep sending. Their earlier messages stay in flight, but a leader       *)
@@ -46,6 +48,7 @@ VARIABLES
   leaving,          \* members to remove in the next batch
   stream,           \* number of the stream that the leader serves, 0 = none
   waiting,          \* hosts whose stream has not been served yet
+  changed,          \* hosts that reported a change of types after their last unlock was sent
   batch,            \* proposed, uncommitted changes; empty without TwoStepBatches
   phase,            \* current phase, or "idle"
   acked,            \* hosts that acknowledged the current phase
@@ -57,20 +60,22 @@ VARIABLES
   installed,        \* version of its table, 0 = none
   table,            \* the table itself
   active,           \* every actor that it may be running (an upper bound)
+  stale,            \* its last unlock may have seen other actor types than it has now
   \* @owner: network
   net,              \* net[h][s]: stream s of host h
   \* @owner: ghost
   took              \* the last order that each host took: <<stream, op, version>>
 
 replicated == <<members, version, epoch>>
-soft       == <<unseen, leaving, stream, waiting, batch, phase, acked>>
-hostVars   == <<up, session, locked, lk, installed, table, active>>
+soft       == <<unseen, leaving, stream, waiting, changed, batch, phase, acked>>
+hostVars   == <<up, session, locked, lk, installed, table, active, stale>>
 vars       == <<replicated, soft, hostVars, net, took>>
 
 Ops    == {"lock", "update", "unlock"}
 Phases == Ops \cup {"idle"}
 
 Hello == [op |-> "hello", v |-> 0]
+Report == [op |-> "report", v |-> 0]
 NewStream == [open |-> TRUE, down |-> <<>>, up |-> <<Hello>>]
 
 (* Streams. A closed stream accepts no messages, but may deliver queued ones. *)
@@ -94,11 +99,11 @@ Owned(h, t) == {k \in Keys : t # {} /\ Owner(t, k) = h}
 Init ==
     /\ members = {} /\ version = 0 /\ epoch = 1
     /\ unseen = {} /\ leaving = {} /\ waiting = {} /\ batch = NoBatch /\ phase = "idle" /\ acked = {}
-    /\ stream = [h \in Hosts |-> 0]
+    /\ stream = [h \in Hosts |-> 0] /\ changed = {}
     /\ up = [h \in Hosts |-> FALSE] /\ session = [h \in Hosts |-> 0]
     /\ locked = [h \in Hosts |-> TRUE] /\ lk = [h \in Hosts |-> 0]
     /\ installed = [h \in Hosts |-> 0] /\ table = [h \in Hosts |-> {}]
-    /\ active = [h \in Hosts |-> {}]
+    /\ active = [h \in Hosts |-> {}] /\ stale = [h \in Hosts |-> FALSE]
     /\ net = [h \in Hosts |-> <<>>]
     /\ took = [h \in Hosts |-> Nothing]
 
@@ -124,6 +129,7 @@ Attach(h) ==
     /\ net[h][s].up # <<>> /\ Head(net[h][s].up) = Hello
     /\ stream' = [stream EXCEPT ![h] = s]
     /\ waiting' = waiting \cup {h}
+    /\ changed' = changed \ {h}
     /\ acked' = acked \ {h}
     /\ leaving' = leaving \ {h}
     /\ unseen' = unseen \ {h}
@@ -141,6 +147,7 @@ StreamEnds(h) ==
     /\ stream[h] # 0 /\ ~net[h][stream[h]].open
     /\ stream' = [stream EXCEPT ![h] = 0]
     /\ waiting' = waiting \ {h}
+    /\ changed' = changed \ {h}
     /\ acked' = acked \ {h}
     /\ net' = [net EXCEPT ![h][stream[h]] = Dropped(@)]
     /\ UNCHANGED <<replicated, unseen, leaving, batch, phase, hostVars, took>>
@@ -154,7 +161,7 @@ GiveUp(h) ==
     /\ stream[h] = 0
     /\ h \notin unseen
     /\ leaving' = leaving \cup {h}
-    /\ UNCHANGED <<replicated, unseen, stream, waiting, batch, phase, acked, hostVars, net, took>>
+    /\ UNCHANGED <<replicated, unseen, stream, waiting, changed, batch, phase, acked, hostVars, net, took>>
 
 \* The new leader's grace period expires.
 \* @code: impl/callboard/core/dapr/barrier.py::BarrierNamespace._expire
@@ -163,7 +170,7 @@ GiveUp(h) ==
 GraceEnds ==
     /\ unseen # {}
     /\ unseen' = {}
-    /\ UNCHANGED <<replicated, leaving, stream, waiting, batch, phase, acked, hostVars, net, took>>
+    /\ UNCHANGED <<replicated, leaving, stream, waiting, changed, batch, phase, acked, hostVars, net, took>>
 
 ComeUp   == [join |-> Joining, leave |-> leaving]
 Ready    == IF TwoStepBatches THEN batch ELSE ComeUp
@@ -178,7 +185,7 @@ ProposeBatch ==
     /\ phase = "idle" /\ batch = NoBatch
     /\ ComeUp # NoBatch
     /\ batch' = ComeUp
-    /\ UNCHANGED <<replicated, unseen, leaving, stream, waiting, phase, acked, hostVars, net, took>>
+    /\ UNCHANGED <<replicated, unseen, leaving, stream, waiting, changed, phase, acked, hostVars, net, took>>
 
 \* The proposal definitely failed, so its changes are queued again.
 \* @code: impl/callboard/core/dapr/barrier.py::BarrierNamespace._on_batch_failed
@@ -187,7 +194,7 @@ ProposeBatch ==
 BatchFails ==
     /\ batch # NoBatch
     /\ batch' = NoBatch
-    /\ UNCHANGED <<replicated, unseen, leaving, stream, waiting, phase, acked, hostVars, net, took>>
+    /\ UNCHANGED <<replicated, unseen, leaving, stream, waiting, changed, phase, acked, hostVars, net, took>>
 
 \* A batch commits as one version, and a round starts for the hosts in that table.
 \* @code: impl/callboard/core/dapr/barrier.py::BarrierNamespace._begin_round
@@ -203,21 +210,33 @@ StartRound ==
     /\ batch' = NoBatch /\ acked' = {}
     /\ phase' = "lock"
     /\ SendTo(Attached \ waiting', <<Order("lock", version', members')>>)
-    /\ UNCHANGED <<epoch, unseen, stream, hostVars, took>>
+    /\ UNCHANGED <<epoch, unseen, stream, changed, hostVars, took>>
 
-\* Send a reconnected member all three orders together, without blocking other hosts.
+\* Send a reconnected or changed member all three orders together, without blocking other hosts.
 \* @code: impl/callboard/core/dapr/barrier.py::BarrierNamespace._push
 \* @check: tla/check MCBarrierDissemination_Reconnect
 \* @actor: server
 Push(h) ==
     /\ phase = "idle"
-    /\ h \in waiting \cap members
+    /\ h \in (waiting \cup changed) \cap members
     /\ h \notin batch.leave
     /\ waiting' = waiting \ {h}
+    /\ changed' = changed \ {h}
     /\ SendTo({h}, <<Order("lock", version, members),
                      Order("update", version, members),
                      Order("unlock", version, members)>>)
     /\ UNCHANGED <<replicated, unseen, leaving, stream, batch, phase, acked, hostVars, took>>
+
+\* A host reports the types that the table already lists. No batch follows, but it needs an unlock.
+\* @code: impl/callboard/core/dapr/barrier.py::BarrierNamespace._on_message
+\* @check: tla/check MCBarrierDissemination_Types
+\* @actor: server
+RecvReport(h) ==
+    /\ stream[h] # 0
+    /\ net[h][stream[h]].up # <<>> /\ Head(net[h][stream[h]].up) = Report
+    /\ changed' = changed \cup {h}
+    /\ net' = [net EXCEPT ![h][stream[h]].up = Tail(@)]
+    /\ UNCHANGED <<replicated, unseen, leaving, stream, waiting, batch, phase, acked, hostVars, took>>
 
 \* An acknowledgement counts only for the operation and the version that are being waited for.
 \* @code: impl/callboard/core/dapr/barrier.py::BarrierNamespace._on_acknowledgement
@@ -226,14 +245,14 @@ Push(h) ==
 RecvAck(h) ==
     /\ stream[h] # 0
     /\ LET up1 == net[h][stream[h]].up IN
-       /\ up1 # <<>>
+       /\ up1 # <<>> /\ Head(up1) # Report
        /\ acked' = IF /\ h \in Participants
                       /\ Head(up1).op = phase
                       /\ Head(up1).v = version
                    THEN acked \cup {h}
                    ELSE acked
     /\ net' = [net EXCEPT ![h][stream[h]].up = Tail(@)]
-    /\ UNCHANGED <<replicated, unseen, leaving, stream, waiting, batch, phase, hostVars, took>>
+    /\ UNCHANGED <<replicated, unseen, leaving, stream, waiting, changed, batch, phase, hostVars, took>>
 
 \* All participants have acknowledged: start the next phase or finish the round.
 \* @code: impl/callboard/core/dapr/barrier.py::BarrierNamespace._advance_round
@@ -244,6 +263,7 @@ Advance ==
     /\ Participants \subseteq acked
     /\ phase' = CASE phase = "lock" -> "update" [] phase = "update" -> "unlock" [] OTHER -> "idle"
     /\ acked' = {}
+    /\ changed' = IF phase' = "unlock" THEN changed \ Participants ELSE changed
     /\ IF phase = "unlock"
        THEN net' = net
        ELSE SendTo(Participants, <<Order(phase', version, members)>>)
@@ -258,6 +278,7 @@ RoundTimeout ==
     /\ LET silent == Participants \ acked IN
        /\ silent # {}
        /\ stream' = [h \in Hosts |-> IF h \in silent THEN 0 ELSE stream[h]]
+       /\ changed' = changed \ silent
        /\ net' = [h \in Hosts |-> IF h \in silent
                                   THEN [net[h] EXCEPT ![stream[h]] = Dropped(@)]
                                   ELSE net[h]]
@@ -274,7 +295,7 @@ NewLeader ==
        \/ batch # NoBatch /\ members' = With(batch) /\ version' = version + 1
     /\ unseen' = members'
     /\ leaving' = {} /\ waiting' = {} /\ batch' = NoBatch /\ phase' = "idle" /\ acked' = {}
-    /\ stream' = [h \in Hosts |-> 0]
+    /\ stream' = [h \in Hosts |-> 0] /\ changed' = {}
     /\ net' = [h \in Hosts |-> [s \in 1..Len(net[h]) |-> Dropped(net[h][s])]]
     /\ UNCHANGED <<hostVars, took>>
 
@@ -288,7 +309,7 @@ NewLeader ==
 Start(h) ==
     /\ ~up[h]
     /\ up' = [up EXCEPT ![h] = TRUE]
-    /\ UNCHANGED <<replicated, soft, session, locked, lk, installed, table, active, net, took>>
+    /\ UNCHANGED <<replicated, soft, session, locked, lk, installed, table, active, stale, net, took>>
 
 \* The host opens a stream and says hello.
 \* @code: harness/traces/model_sidecar.py::ModelSidecar.handle
@@ -298,7 +319,7 @@ Connect(h) ==
     /\ up[h] /\ session[h] = 0
     /\ session' = [session EXCEPT ![h] = Len(net[h]) + 1]
     /\ net' = [net EXCEPT ![h] = Append(@, NewStream)]
-    /\ UNCHANGED <<replicated, soft, up, locked, lk, installed, table, active, took>>
+    /\ UNCHANGED <<replicated, soft, up, locked, lk, installed, table, active, stale, took>>
 
 \* The host notices a broken stream. It blocks calls and stops its actors, but keeps its table.
 \* @code: harness/traces/model_sidecar.py::ModelSidecar.handle
@@ -310,7 +331,7 @@ SessionEnds(h) ==
     /\ locked' = [locked EXCEPT ![h] = TRUE]
     /\ active' = [active EXCEPT ![h] = {}]
     /\ net' = IF LateOrders THEN net ELSE [net EXCEPT ![h][session[h]] = Abandoned(@)]
-    /\ UNCHANGED <<replicated, soft, up, lk, installed, table, took>>
+    /\ UNCHANGED <<replicated, soft, up, lk, installed, table, stale, took>>
 
 \* The streams that the host listens to.
 Heard(h) == IF LateOrders THEN 1..Len(net[h]) ELSE {session[h]} \ {0}
@@ -331,7 +352,7 @@ RecvLock(h) ==
              ELSE /\ net' = [net EXCEPT ![h][s] = Ignored(@)]
                   /\ UNCHANGED <<lk, locked>>
           /\ took' = [took EXCEPT ![h] = <<s, "lock", m.v>>]
-    /\ UNCHANGED <<replicated, soft, up, session, installed, table, active>>
+    /\ UNCHANGED <<replicated, soft, up, session, installed, table, active, stale>>
 
 \* Update: install the locked version, and stop actors that moved before acknowledging.
 \* @code: harness/traces/model_sidecar.py::ModelSidecar._apply_order
@@ -350,7 +371,7 @@ RecvUpdate(h) ==
              ELSE /\ net' = [net EXCEPT ![h][s] = Ignored(@)]
                   /\ UNCHANGED <<installed, table, active>>
           /\ took' = [took EXCEPT ![h] = <<s, "update", m.v>>]
-    /\ UNCHANGED <<replicated, soft, up, session, locked, lk>>
+    /\ UNCHANGED <<replicated, soft, up, session, locked, lk, stale>>
 
 \* Unlock: resume serving if the order matches the installed table and no later lock arrived.
 \* @code: harness/traces/model_sidecar.py::ModelSidecar._apply_order
@@ -364,9 +385,10 @@ RecvUnlock(h) ==
           /\ IF m.v = installed[h] /\ m.v = lk[h]
              THEN /\ locked' = [locked EXCEPT ![h] = FALSE]
                   /\ active' = [active EXCEPT ![h] = Owned(h, table[h])]
+                  /\ stale' = [stale EXCEPT ![h] = FALSE]
                   /\ net' = [net EXCEPT ![h][s] = Answered(@, "unlock", m.v)]
              ELSE /\ net' = [net EXCEPT ![h][s] = Ignored(@)]
-                  /\ UNCHANGED <<locked, active>>
+                  /\ UNCHANGED <<locked, active, stale>>
           /\ took' = [took EXCEPT ![h] = <<s, "unlock", m.v>>]
     /\ UNCHANGED <<replicated, soft, up, session, lk, installed, table>>
 
@@ -383,8 +405,19 @@ Crash(h) ==
     /\ lk' = [lk EXCEPT ![h] = 0] /\ installed' = [installed EXCEPT ![h] = 0]
     /\ table' = [table EXCEPT ![h] = {}] /\ active' = [active EXCEPT ![h] = {}]
     /\ net' = [net EXCEPT ![h] = [s \in 1..Len(@) |-> Abandoned(@[s])]]
+    /\ stale' = [stale EXCEPT ![h] = FALSE]
     /\ took' = [took EXCEPT ![h] = Nothing]
     /\ UNCHANGED <<replicated, soft>>
+
+\* The application's actor types return to those in the table, before their absence was committed.
+\* The host may have been unlocked meanwhile.
+\* @check: tla/check MCBarrierDissemination_Types
+\* @actor: environment
+TypesReturn(h) ==
+    /\ up[h] /\ session[h] # 0
+    /\ stale' = [stale EXCEPT ![h] = TRUE]
+    /\ net' = [net EXCEPT ![h][session[h]].up = IF net[h][session[h]].open THEN Append(@, Report) ELSE @]
+    /\ UNCHANGED <<replicated, soft, up, session, locked, lk, installed, table, active, took>>
 
 \* The network breaks a stream. Each end notices later, independently.
 \* @actor: environment
@@ -395,10 +428,10 @@ Break(h) ==
     /\ UNCHANGED <<replicated, soft, hostVars, took>>
 
 -----------------------------------------------------------------------------
-ServerStep(h) == Attach(h) \/ StreamEnds(h) \/ GiveUp(h) \/ Push(h) \/ RecvAck(h)
+ServerStep(h) == Attach(h) \/ StreamEnds(h) \/ GiveUp(h) \/ Push(h) \/ RecvReport(h) \/ RecvAck(h)
 HostStep(h)   == Start(h) \/ Connect(h) \/ SessionEnds(h)
                  \/ RecvLock(h) \/ RecvUpdate(h) \/ RecvUnlock(h)
-Fault(h)      == Crash(h) \/ Break(h)
+Fault(h)      == Crash(h) \/ TypesReturn(h) \/ Break(h)
 
 Next ==
     \/ \E h \in Hosts : ServerStep(h) \/ HostStep(h) \/ Fault(h)
@@ -409,10 +442,11 @@ Spec == Init /\ [][Next]_vars
 (* Fairness: live processes take steps, intact streams deliver, keepalives *)
 (* detect broken streams, and timers fire. Weak fairness suffices because  *)
 (* none of these actions is repeatedly disabled. Start, Crash, Break,      *)
-(* NewLeader, GiveUp, ProposeBatch and BatchFails have no fairness, so the *)
-(* leader may never remove a dead host.                                    *)
+(* TypesReturn, NewLeader, GiveUp, ProposeBatch and BatchFails have no     *)
+(* fairness, so the leader may never remove a dead host.                   *)
 LeaderFair ==
-    /\ \A h \in Hosts : WF_vars(Attach(h)) /\ WF_vars(StreamEnds(h)) /\ WF_vars(Push(h)) /\ WF_vars(RecvAck(h))
+    /\ \A h \in Hosts : WF_vars(Attach(h)) /\ WF_vars(StreamEnds(h)) /\ WF_vars(Push(h))
+    /\ \A h \in Hosts : WF_vars(RecvReport(h)) /\ WF_vars(RecvAck(h))
     /\ WF_vars(GraceEnds) /\ WF_vars(StartRound) /\ WF_vars(Advance) /\ WF_vars(RoundTimeout)
 HostFair(h) ==
     /\ WF_vars(Connect(h)) /\ WF_vars(SessionEnds(h))
@@ -423,15 +457,15 @@ HostFair(h) ==
 (* spec/README.md for the others.                                          *)
 
 MessageOK(m) == m.op \in Ops /\ m.v \in Nat /\ m.t \subseteq Hosts
-AckOK(m)     == m.op \in Ops \cup {"hello"} /\ m.v \in Nat
+AckOK(m)     == m.op \in Ops \cup {"hello", "report"} /\ m.v \in Nat
 
 TypeOK ==
     /\ members \subseteq Hosts /\ version \in Nat /\ epoch \in Nat
     /\ unseen \subseteq members /\ leaving \subseteq members \ unseen /\ waiting \subseteq Attached
-    /\ phase \in Phases /\ acked \subseteq Participants
+    /\ phase \in Phases /\ acked \subseteq Participants /\ changed \subseteq Attached
     /\ batch.leave \subseteq members /\ batch.join \subseteq Hosts \ members
     /\ stream \in [Hosts -> Nat] /\ session \in [Hosts -> Nat]
-    /\ up \in [Hosts -> BOOLEAN] /\ locked \in [Hosts -> BOOLEAN]
+    /\ up \in [Hosts -> BOOLEAN] /\ locked \in [Hosts -> BOOLEAN] /\ stale \in [Hosts -> BOOLEAN]
     /\ lk \in [Hosts -> Nat] /\ installed \in [Hosts -> Nat]
     /\ \A h \in Hosts :
        /\ table[h] \subseteq Hosts /\ active[h] \subseteq Keys
@@ -453,15 +487,21 @@ TableAgreement ==
 TableMonotonic ==
     [][\A h \in Hosts : (up[h] /\ up'[h]) => installed'[h] >= installed[h]]_vars
 
-\* Each stream delivers lock, update, unlock for one version, then for a later one.
+\* Each stream delivers lock, update, unlock for one version, then for the same or a later one.
 Follows(a, b) ==
     IF a[1] # b[1] \/ a[2] = "none"
     THEN b[2] = "lock"
     ELSE \/ a[2] = "lock"   /\ b[2] = "update" /\ b[3] = a[3]
          \/ a[2] = "update" /\ b[2] = "unlock" /\ b[3] = a[3]
-         \/ a[2] = "unlock" /\ b[2] = "lock"   /\ b[3] > a[3]
+         \/ a[2] = "unlock" /\ b[2] = "lock"   /\ b[3] >= a[3]
 BarrierOrder ==
     [][\A h \in Hosts : (RecvLock(h) \/ RecvUpdate(h) \/ RecvUnlock(h)) => Follows(took[h], took'[h])]_vars
+
+\* (local) Without a new version, only hosts that reconnected or changed their types are locked.
+Locks(q) == Cardinality({i \in 1..Len(q) : q[i].op = "lock"})
+PushIsLocal ==
+    [][\A h \in Participants \ changed :
+          version' = version => Locks(net'[h][stream[h]].down) <= Locks(net[h][stream[h]].down)]_vars
 
 \* (local) Hosts whose streams are open at both ends never admit calls under different tables ...
 Linked(h) == up[h] /\ session[h] # 0 /\ session[h] = stream[h]
@@ -503,7 +543,7 @@ TimeoutIsLocal ==
 GraceKept == [][(unseen \cap unseen') \subseteq members']_vars
 
 (* Liveness (see LIVEBarrierDissemination for the bounds).                 *)
-InStep(h) == /\ h \in members /\ Linked(h) /\ ~locked[h]
+InStep(h) == /\ h \in members /\ Linked(h) /\ ~locked[h] /\ ~stale[h]
              /\ installed[h] = version /\ table[h] = members
 Convergence == <>[](\A h \in Hosts : up[h] => InStep(h))
 \* Every round ends, even if a host is silent.

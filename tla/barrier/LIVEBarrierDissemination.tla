@@ -1,8 +1,8 @@
 --------------------- MODULE LIVEBarrierDissemination ---------------------
 (* Liveness of BarrierDissemination. Faults (crashes, broken streams, leader *)
-(* changes, spurious timeouts and removals) draw on a finite budget. After   *)
-(* that, timeouts affect only unresponsive hosts. Hosts in Slow have no      *)
-(* fairness, and may connect MaxStreams times.                               *)
+(* changes, spurious timeouts and removals, actor types that return) draw on *)
+(* a finite budget. After that, timeouts affect only unresponsive hosts.     *)
+(* Hosts in Slow have no fairness, and may connect MaxStreams times.         *)
 EXTENDS MCBarrierDissemination
 
 CONSTANTS Budget, Slow
@@ -28,7 +28,7 @@ LNoneOf(h)    == FALSE
 LFault ==
     /\ budget > 0
     /\ budget' = budget - 1
-    /\ \/ \E h \in Hosts : B!Crash(h) \/ B!Break(h) \/ B!GiveUp(h)
+    /\ \/ \E h \in Hosts : B!Crash(h) \/ B!TypesReturn(h) \/ B!Break(h) \/ B!GiveUp(h)
        \/ B!RoundTimeout
        \/ B!NewLeader
 

@@ -36,12 +36,18 @@ Total(S) == IF S = {} THEN 0
 
 MCConnect(h) == Len(net[h]) < MaxStreams /\ Total(Hosts) < MaxTotal /\ B!Connect(h)
 MCBreak(h) == h \notin Steady /\ B!Break(h)
+\* Types return once between two unlocks, with at most one message in flight. This keeps the queues short.
+MCTypesReturn(h) ==
+    /\ ~stale[h]
+    /\ \A s \in 1..Len(net[h]) : Len(net[h][s].up) + Len(net[h][s].down) <= 1
+    /\ B!TypesReturn(h)
 MCStartRound == version < MaxVersion /\ B!StartRound
 MCProposeBatch == version < MaxVersion /\ B!ProposeBatch
 
 \* Overrides that disable faults.
 Off           == FALSE
 MCNoCrash(h)  == Off /\ B!Crash(h)
+MCNoChange(h) == Off /\ B!TypesReturn(h)
 MCNoGiveUp(h) == Off /\ B!GiveUp(h)
 MCNoTimeout   == Off /\ B!RoundTimeout
 MCNoGraceEnds == Off /\ B!GraceEnds
@@ -86,6 +92,7 @@ Rarely(percent) == RandomElement(1..100) <= percent
 
 SIMCrash(h)      == Rarely(2) /\ B!Crash(h)
 SIMBreak(h)      == Rarely(5) /\ B!Break(h)
+SIMChange(h)     == Rarely(5) /\ B!TypesReturn(h)
 SIMGiveUp(h)     == Rarely(20) /\ B!GiveUp(h)
 SIMRoundTimeout  == Rarely(5) /\ B!RoundTimeout
 SIMNewLeader     == Rarely(2) /\ B!NewLeader

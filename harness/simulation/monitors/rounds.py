@@ -61,7 +61,7 @@ class CheckedRounds:
     def _note(self, event: Event) -> None:
         match event:
             case StreamOpened(stream_id, report):
-                self._checker.on_opened(stream_id, report.name)
+                self._checker.on_opened(stream_id, report)
             case MessageReceived(stream_id, report):
                 self._checker.on_report(stream_id, report)
             case OrderWritten(stream_id, phase, version):

@@ -78,6 +78,8 @@ class Sidecar:
     current_version: int = -1
     installed_version: int = -1
     table: Table = Factory(dict)
+    unlocked_types: tuple[str, ...] | None = None
+    """Its types at its last acknowledged unlock, which are those that Dapr's Scheduler knows."""
 
     def report(self) -> SidecarReport:
         operation = HostOperation.UNKNOWN if self.heartbeats else HostOperation.REPORT
@@ -109,6 +111,7 @@ class Sidecar:
             if self.last_phase is not Phase.UPDATE or self.current_version > order.version:
                 return None
             self.last_phase = Phase.UNLOCK
+            self.unlocked_types = self.types
             self.locks = 0
         return SidecarReport("", "", (), 0, HostOperation[order.phase.name], self.current_version)
 
@@ -226,7 +229,7 @@ class BarrierNetwork:
         self.next_stream_id += 1
         sidecar.connected()
         self.links[link.stream_id] = link
-        self.checker.on_opened(link.stream_id, sidecar.name)
+        self.checker.on_opened(link.stream_id, sidecar.report())
         self.handle(StreamOpened(link.stream_id, sidecar.report()))
 
     def hang_up(self, link: Link) -> None:
@@ -407,6 +410,10 @@ class BarrierNetwork:
         for sidecar in self.sidecars:
             if sidecar.locks:
                 raise PropertyViolation("Convergence", f"{sidecar.name} stays locked")
+            # An old sidecar can change its types and change them back between two heartbeats, which no leader sees.
+            if not sidecar.heartbeats and sidecar.unlocked_types != sidecar.types:
+                text = f"{sidecar.name} has the types {sidecar.types}, but its last unlock saw {sidecar.unlocked_types}"
+                raise PropertyViolation("Convergence", text)
             if sidecar.installed_version != newest or sidecar.table != expected:
                 text = f"{sidecar.name} has table {sidecar.installed_version}, the newest is {newest}"
                 raise PropertyViolation("Convergence", text)
