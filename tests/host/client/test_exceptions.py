@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import io
 import pickle
 import queue
@@ -25,6 +26,7 @@ from hypothesis import strategies as st
 
 from callboard.host import Actor, ActorFailedError, BadCallError, DeactivationReason, method
 from callboard.host.common.remote_errors import (
+    CAUSES_MAX,
     STATE_BYTES_MAX,
     TEXT_BYTES_MAX,
     TRACEBACK_CHARACTERS_MAX,
@@ -299,6 +301,95 @@ def test_set_of_objects_of_unknown_class_arrives_as_list(monkeypatch: pytest.Mon
     sent = raise_and_serialize(ValueError({Shortage("tea")}))
     monkeypatch.delitem(globals(), "Shortage")
     assert repr(sent.to_exception()) == "ValueError([{'item': 'tea'}])"
+
+
+def list_chain(error: BaseException | None) -> list[BaseException]:
+    """Return an exception and its causes. A group stands for its first member."""
+    if isinstance(error, BaseExceptionGroup):
+        return list_chain(error.exceptions[0])
+    return [] if error is None else [error, *list_chain(error.__cause__)]
+
+
+class Relay(Actor):
+    """Calls a line of actors, the last of which raises. Each step says how one actor makes its call."""
+
+    @method
+    async def order(self, item: str, steps: list[str]) -> None:
+        if not steps:
+            raise SoldOutError(item, 0)
+        call = self.context.actor(Relay, str(len(steps))).order(item, steps[1:])
+        if steps[0] == "task group":
+            async with asyncio.TaskGroup() as group:
+                group.create_task(call)
+            return
+        try:
+            await call
+        except ActorFailedError as error:
+            if steps[0] == "wrap":
+                raise LookupError(7) from error
+            if steps[0] == "unwrap" and error.__cause__ is not None:
+                raise error.__cause__  # noqa: B904
+            raise
+
+
+@pytest.mark.parametrize(
+    ("item", "steps"),
+    [
+        ("tea", ["pass"]),
+        ("tea" * 10_000, ["pass"] * 3),
+        ("tea", ["pass", "unwrap", "pass"]),
+        ("tea", ["pass", "task group"] * 3),
+        pytest.param("tea", ["pass"] * CAUSES_MAX + ["wrap"] + ["pass"] * CAUSES_MAX, marks=pytest.mark.slow),
+    ],
+    ids=["one", "large", "unwrapped", "task groups", "deep"],
+)
+async def test_exception_survives_nested_calls(item: str, steps: list[str]) -> None:
+    async with ActorTestCluster(actors=[Relay], hosts=2) as cluster:
+        with pytest.raises(ActorFailedError) as raised:
+            await cluster.client.actor(Relay, "first").order(item, steps)
+    *wrapped, original = (link for link in list_chain(raised.value) if not isinstance(link, ActorFailedError))
+    assert isinstance(original, SoldOutError)
+    assert (original.item, original.left) == (item, 0)
+    assert list(map(repr, wrapped)) == ["LookupError(7)"] * steps.count("wrap")
+
+
+def test_exception_passes_through_a_host_that_lacks_its_classes(monkeypatch: pytest.MonkeyPatch) -> None:
+    error = SoldOutError("tea", 0)
+    error.shelf = Shortage("tea")
+    sent = raise_and_serialize(error)
+    with monkeypatch.context() as patched:
+        patched.delitem(globals(), "SoldOutError")
+        patched.delitem(globals(), "Shortage")
+        sent = raise_and_serialize(ActorFailedError("SoldOutError", "tea", sent))
+        assert len(list_chain(sent.to_exception())) == 1
+    assert vars(list_chain(sent.to_exception())[-1]) == vars(error)
+
+
+@pytest.mark.parametrize(("size", "kept"), [(0, CAUSES_MAX), (STATE_BYTES_MAX // 3, 2)])
+def test_long_chain_keeps_its_innermost_causes(size: int, kept: int) -> None:
+    error = None
+    for number in range(2 * CAUSES_MAX + 1):
+        cause = error
+        error = ValueError(number, "x" * size)
+        error.__cause__ = cause
+    assert error is not None
+    chain = list_chain(serialize_exception(error, "").to_exception())
+    assert [link.args[0] for link in chain] == [2 * CAUSES_MAX, *reversed(range(kept))]
+
+
+def test_cycle_of_causes_is_cut() -> None:
+    member = ValueError("tea")
+    member.__cause__ = ExceptionGroup("one task", [member])
+    arrived = raise_and_serialize(member).to_exception()
+    assert arrived is not None
+    assert repr(arrived.__cause__) == repr(member.__cause__)
+
+
+def test_exception_group_keeps_its_members_if_their_causes_are_too_large() -> None:
+    group = ExceptionGroup("two tasks", [KeyError("tea"), KeyError("milk")])
+    for member in group.exceptions:
+        member.__cause__ = ValueError("x" * (STATE_BYTES_MAX // 2))
+    assert repr(raise_and_serialize(group).to_exception()) == repr(group)
 
 
 def test_notes_are_sent_only_in_traceback() -> None:
