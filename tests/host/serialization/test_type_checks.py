@@ -12,7 +12,7 @@ import re
 import types
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Hashable, Iterable
-from dataclasses import dataclass, field, make_dataclass
+from dataclasses import InitVar, dataclass, field, make_dataclass
 from datetime import date, datetime, time
 from decimal import Decimal
 from ipaddress import IPv4Address
@@ -32,11 +32,13 @@ from typing_extensions import TypedDict
 from callboard.host import Actor, ActorFailedError, BadCallError, method, persistent
 from callboard.host.actor.state import Persistent
 from callboard.host.serialization import type_checks
+from callboard.host.serialization.inspection import find_stray_attribute
 from callboard.host.serialization.round_trip import Codec, describe_encoding_error
 from callboard.host.serialization.type_checks import build_codec
 from callboard.testing import ActorTestCluster
 
 T = TypeVar("T")
+WAY_OUT = "that library's own JSON or bytes"
 
 
 class Cat(BaseModel):
@@ -239,8 +241,42 @@ class Unannotated:
     ],
 )
 def test_classes_that_do_not_round_trip_are_rejected(kind: Any, message: str) -> None:
-    with pytest.raises(TypeError, match=message):
+    with pytest.raises(TypeError, match=f"{message}.*{WAY_OUT}"):
         build_codec(kind, stored=True)
+
+
+@pydantic.dataclasses.dataclass
+class Styled:
+    text: str = ""
+    style: InitVar[str | None] = None
+
+    def __post_init__(self, style: str | None) -> None:
+        if style == "loud":
+            self.text = self.text.upper()
+        elif style is not None:
+            vars(self)["style"] = style
+
+
+def test_init_variable_is_accepted_unless_an_object_keeps_it() -> None:
+    codec = build_codec(list[Styled], stored=True)
+    assert codec.decode(codec.encode([Styled("tea", "loud")])) == [Styled("TEA")]
+    assert find_stray_attribute([Styled("tea", "loud")], codec.shape) is None
+    assert "style` would be lost" in str(find_stray_attribute([Styled("tea", "bold")], codec.shape))
+
+
+class Registry(Actor):
+    @method
+    async def register(self, member: Any) -> None:
+        raise NotImplementedError
+
+
+async def test_rejected_reference_or_foreign_object_gets_advice() -> None:
+    async with ActorTestCluster(actors=[Registry]) as cluster:
+        registry = cluster.client.actor(Registry, "a")
+        with pytest.raises(BadCallError, match="for an actor, use its id"):
+            await registry.register({"owner": registry})
+        with pytest.raises(BadCallError, match=WAY_OUT):
+            await registry.register(object())
 
 
 @pytest.mark.parametrize(
@@ -261,7 +297,7 @@ def test_classes_that_do_not_round_trip_are_rejected(kind: Any, message: str) ->
 )
 def test_a_rejection_names_the_field(kind: Any) -> None:
     for annotation, _ in list_variants(kind)[1:]:
-        with pytest.raises(TypeError, match=r"\.part\b"):
+        with pytest.raises(TypeError, match=rf"\.part\b(?s:.*){WAY_OUT}"):
             build_codec(annotation, stored=True)
 
 
@@ -342,7 +378,7 @@ async def test_generic_actors_check_arguments_and_state() -> None:
         assert await days.given(Update(email=None)) == ["email"]
         with pytest.raises(BadCallError, match=r"argument item of Box\.put: `item` has type date, and would come back"):
             await anything.put(DAY)
-        with pytest.raises(BadCallError, match=r"type object cannot be encoded - at `item\.a\[\.\.\.\]`"):
+        with pytest.raises(BadCallError, match=r"type object cannot be encoded .* - at `item\.a\[\.\.\.\]`"):
             await anything.put({"a": [object()]})
         with pytest.raises(ActorFailedError, match=r"cannot be saved: `Box\.kept\[\.\.\.\]` has type date"):
             await anything.put_own()
@@ -566,7 +602,7 @@ def test_field_default_is_accepted_with_validate_call() -> None:
 @pytest.mark.parametrize("make", [make_dataclass, msgspec.defstruct])
 def test_pydantic_field_outside_pydantic_is_rejected(make: Any) -> None:
     kind = make("Holder", [("n", int, pydantic.Field(1, gt=0))])
-    with pytest.raises(TypeError, match=r"FieldInfo cannot be encoded - at `Holder\.n`"):
+    with pytest.raises(TypeError, match=r"FieldInfo cannot be encoded .* - at `Holder\.n`"):
         build_codec(kind)
 
 

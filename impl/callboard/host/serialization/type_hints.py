@@ -185,6 +185,15 @@ def get_attributes(kind: Any) -> dict[str, str] | None:
     return None
 
 
+@lru_cache(maxsize=COMPILED_MAX)
+def list_init_variables(kind: Any) -> frozenset[str]:
+    """Return the names of a dataclass's `InitVar`s, which its constructor takes but which are not fields."""
+    if not isinstance(kind, type) or not dataclasses.is_dataclass(kind):
+        return frozenset()
+    pseudo_fields = kind.__dataclass_fields__.keys() - {field.name for field in dataclasses.fields(kind)}
+    return frozenset(name for name in pseudo_fields if "InitVar" in str(kind.__dataclass_fields__[name].type))
+
+
 def get_type_parameters(kind: type) -> dict[str, Any]:
     """Return the PEP 695 type parameters of a class and its bases, which are not in module scope."""
     return {each.__name__: each for base in reversed(kind.__mro__) for each in getattr(base, "__type_params__", ())}
