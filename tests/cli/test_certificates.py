@@ -14,6 +14,7 @@ import pytest
 from click.testing import CliRunner
 from cryptography import x509
 
+from callboard.cli import certificates
 from callboard.cli.main import main
 from callboard.host import Host, MemoryStore, Router
 from callboard.transport.identity import (
@@ -24,6 +25,7 @@ from callboard.transport.identity import (
     ReplicaIdentity,
     inspect_certificate,
 )
+from callboard.transport.tls import TlsFiles, check_own_certificate
 from harness.cluster.processes import DEADLINE_S, Cluster, ServerProcess, run_command
 from tests.support.cart import Cart
 
@@ -153,3 +155,22 @@ def test_certificate_without_key_is_an_error(tmp_path: Path) -> None:
     run_certificates(tmp_path, "--operator", "ops")
     next(tmp_path.rglob("ops.operator.key")).unlink()
     assert "ops.operator.pem exists without" in run_certificates(tmp_path, "--operator", "ops", code=1)
+
+
+@pytest.mark.parametrize("left_s", [3600, -3600])
+def test_expiring_ca_is_named_although_the_certificate_ends_with_it(tmp_path: Path, left_s: int) -> None:
+    run_certificates(tmp_path, "--replica", "r1", "--days", str(certificates.CA_DAYS))
+    files = TlsFiles(ca=tmp_path / "ca.pem", certificate=tmp_path / "r1.replica.pem", key=tmp_path / "r1.replica.key")
+    end_s = x509.load_pem_x509_certificate(files.ca.read_bytes()).not_valid_after_utc.timestamp()
+    expiry_s, problems = check_own_certificate(files, end_s - left_s, ReplicaIdentity(frozenset({"r1"})))
+    assert expiry_s == end_s
+    assert any(problem.startswith("needs a renewed or new CA first") for problem in problems)
+
+
+def test_expired_ca_is_an_error(tmp_path: Path) -> None:
+    with patch.object(certificates, "CA_DAYS", 0):
+        run_certificates(tmp_path, "--operator", "ada")
+    output = " ".join(run_certificates(tmp_path, "--operator", "eve", code=1).split())
+    assert "ca.pem expired on 20" in output
+    assert "create a new one in another directory" in output
+    assert not list(tmp_path.glob("eve.*"))
