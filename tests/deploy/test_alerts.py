@@ -317,6 +317,7 @@ async def test_unowned_slots_are_reported_if_last_host_is_cordoned(stays: str) -
 @pytest.mark.parametrize("compacts", [True, False])
 async def test_denied_compaction_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, compacts: bool) -> None:
     monkeypatch.setattr(etcd_engine, "ETCD_POLL_S", 0.05)
+    monkeypatch.setattr(etcd_engine, "COMPACTION_RECHECK_S", 0.05)
     (password := tmp_path / "password").write_text("secret")
     with EtcdCluster(tmp_path / "etcd") as etcd:
         etcd.add_user("keeper", "secret", prefix="/callboard/", root_password="secret")

@@ -6,12 +6,14 @@ import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, patch
 
 import pytest
 
 from callboard.consensus.etcd_engine import engine as engine_module
+from callboard.consensus.etcd_engine.client import EtcdClient
 from callboard.consensus.etcd_engine.election import read_boot_clock
+from callboard.consensus.etcd_engine.errors import EtcdRejected, EtcdUnreachable
 from callboard.consensus.etcd_engine.layout import Head, Keys, encode
 from callboard.consensus.etcd_engine.snapshots import SnapshotWriter
 from callboard.consensus.interface import (
@@ -209,6 +211,22 @@ async def test_a_gracefully_stopped_replica_withdraws_its_candidacy(two: EtcdRep
         await two.stop(name)
         left = await asyncio.to_thread(two.etcd.call_gateway, "/v3/lease/timetolive", {"ID": str(lease_id)})
         assert int(left["TTL"]) < 0
+
+
+async def test_compaction_is_probed_at_each_poll_only_until_it_succeeds(
+    etcd1: EtcdCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each probe makes etcd 3.4 log a warning."""
+    monkeypatch.setattr(engine_module, "ETCD_POLL_S", 0.01)
+    outcomes = [EtcdUnreachable("no answer"), EtcdRejected("permission denied"), *[None] * 1000]
+    with (
+        patch.object(EtcdClient, "compact", side_effect=outcomes) as probes,
+        patch.object(EtcdClient, "status", autospec=True, side_effect=EtcdClient.status) as polls,
+    ):
+        async with EtcdReplicas(["a"], etcd1, tmp_path) as cluster:
+            await eventually(lambda: polls.call_count >= 10, "ten polls")
+            assert probes.call_count == 3
+            assert not cluster.engine("a").status().compaction_error
 
 
 async def test_full_etcd_rejects_writes_and_serves_reads(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
