@@ -82,6 +82,17 @@ async def test_lookup_and_drain_work_by_keyboard() -> None:
 
 
 @pytest.mark.slow
+async def test_first_steps_are_shown_only_until_a_host_has_joined() -> None:
+    async with run_replica() as replica, open_page(get_console_url(replica), **DESKTOP) as page:
+        first_steps = page.get_by_role("heading", name="Start your first host")
+        await first_steps.wait_for()
+        async with make_host(replica, "h1", Cart, store=MemoryStore()):
+            await page.get_by_role("heading", name="Every slot is served").wait_for()
+        await page.get_by_role("heading", name="No hosts are registered").wait_for()
+        assert not await first_steps.is_visible()
+
+
+@pytest.mark.slow
 async def test_the_console_and_lookup_count_owned_keys() -> None:
     @owned("Tenant", keys=["alice", "bob", "broken"])
     async def serve(key: OwnedKey) -> None:
