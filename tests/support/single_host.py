@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Coroutine
 from random import Random
-from typing import Any, TypeVar
+from typing import Any, TypeVar, Unpack
 
 from callboard.core.hosts.connection import ConnectionEffect, Dial
 from callboard.core.hosts.host_events import (
@@ -22,7 +22,7 @@ from callboard.core.hosts.tables import diff
 from callboard.core.state.slot_records import HandoffSettings, HostRecord, SlotTable
 from callboard.core.state.table_view import HostEntry, make_view
 from callboard.core.state.versions import Policy
-from callboard.host import Actor, CallSettings, Host, HostSettings, MemoryStore, StateStore
+from callboard.host import Actor, CallOptions, CallSettings, Host, HostSettings, MemoryStore, StateStore
 from callboard.host.common.limits import RuntimeLimits
 from callboard.host.driver import HostRunner
 from callboard.system import System
@@ -140,9 +140,9 @@ class SingleHost(Host):
 
     # -- calls
 
-    def actor(self, actor_class: type[A], actor_id: str = "a", *, timeout_ms: int | None = None) -> A:
+    def actor(self, actor_class: type[A], actor_id: str = "a", **options: Unpack[CallOptions]) -> A:
         """Return a proxy for an actor."""
-        return self.client.actor(actor_class, actor_id, timeout_ms=timeout_ms)
+        return self.client.actor(actor_class, actor_id, **options)
 
     async def begin(self, call: Coroutine[Any, Any, Result]) -> asyncio.Task[Result]:
         """Start a call, and run the event loop until it is idle."""

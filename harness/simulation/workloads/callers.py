@@ -12,7 +12,7 @@ from typing import Any, cast
 
 from attrs import define, field
 
-from callboard.host import ActorKey, CallError
+from callboard.host import ActorKey, CallError, CallOptions
 from callboard.host.client.client import Client
 from callboard.host.client.invoker import CLOSED
 from callboard.host.common.results import AHEAD_MAX
@@ -85,9 +85,8 @@ class Caller:
 
     async def _write(self, actor_id: str) -> None:
         random, key = self.random, f"Notebook/{actor_id}"
-        notebook = self.client.actor(
-            Notebook, actor_id, timeout_ms=None if self.patient else random.choice(CALL_TIMEOUTS_MS)
-        )
+        options: CallOptions = {} if self.patient else {"timeout_ms": random.choice(CALL_TIMEOUTS_MS)}
+        notebook = self.client.actor(Notebook, actor_id, **options)
         write = partial(notebook.write, saves=random.random() < 0.5)
         match random.randrange(5):
             case 0:

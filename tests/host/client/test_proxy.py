@@ -39,3 +39,5 @@ async def test_proxy_can_be_copied_and_does_not_shadow_actor_names() -> None:
             await odd._call(0)
         with pytest.raises(BadCallError, match="timeout_ms: '5' is not an integer"):
             cluster.client.actor(Odd, "a", timeout_ms="5")  # type: ignore[arg-type]
+        with pytest.raises(BadCallError, match="timeout_ms: None is not an integer: every call has a timeout"):
+            cluster.client.actor(Odd, "a", timeout_ms=None)  # type: ignore[arg-type]

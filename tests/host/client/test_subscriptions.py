@@ -1,0 +1,204 @@
+"""Interleaving streams may stay silent, but end when their host or their reader fails."""
+
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from contextlib import aclosing
+from typing import ClassVar
+
+import pytest
+
+from callboard.host import (
+    Actor,
+    ActorFailedError,
+    Client,
+    MemoryStore,
+    NotServedError,
+    OutcomeUnknownError,
+    method,
+    persistent,
+)
+from callboard.host.stores.base import Commit
+from callboard.testing import ActorTestCluster
+
+TIMEOUT_MS = 10_000
+MINUTE_MS = 60_000
+HOUR_MS = 60 * MINUTE_MS
+
+Fault = Callable[[ActorTestCluster, str], Awaitable[object]]
+
+
+class Wallet(Actor):
+    cents = persistent(int)
+    subscribers: ClassVar[int] = 0
+
+    async def on_activate(self) -> None:
+        self.changed = asyncio.Event()
+
+    @method
+    async def add(self, cents: int) -> int:
+        self.cents += cents
+        self.changed.set()
+        return self.cents
+
+    @method
+    async def pay(self, cents: int) -> None:
+        self.cents -= cents
+        await asyncio.sleep(4)
+        raise ValueError("the provider declined")
+
+    @method(interleave=True)
+    async def watch(self, delay_ms: int = 0, fee: int = 0) -> AsyncGenerator[int, None]:
+        Wallet.subscribers += 1
+        try:
+            await asyncio.sleep(delay_ms / 1000)
+            self.cents -= fee
+            while True:
+                self.changed.clear()
+                yield self.cents
+                await self.changed.wait()
+        finally:
+            Wallet.subscribers -= 1
+
+    @method
+    async def block(self) -> AsyncIterator[int]:
+        yield self.cents
+        await asyncio.Event().wait()
+
+
+@pytest.fixture(autouse=True)
+def _reset_subscribers() -> None:
+    Wallet.subscribers = 0
+
+
+def get_client(cluster: ActorTestCluster, *, local: bool) -> Client:
+    return cluster.hosts[cluster.owner(Wallet, "a")].client if local else cluster.client
+
+
+async def pause(cluster: ActorTestCluster, name: str) -> None:
+    cluster.processes[name].freeze()
+
+
+async def partition(cluster: ActorTestCluster, name: str) -> None:
+    for other in cluster.processes:
+        cluster.network.cut(name, other)
+
+
+async def move(cluster: ActorTestCluster, _name: str) -> None:
+    await cluster.move(Wallet, "a")
+
+
+@pytest.mark.parametrize("local", [False, True])
+async def test_subscription_receives_a_result_after_a_silent_hour(local: bool) -> None:
+    async with ActorTestCluster([Wallet], hosts=2) as cluster:
+        wallet = get_client(cluster, local=local).actor(Wallet, "a")
+        async with aclosing(wallet.watch()) as balances:
+            assert await anext(balances) == 0
+            waiting = asyncio.ensure_future(anext(balances))
+            await cluster.advance(HOUR_MS)
+            assert not waiting.done()
+            await wallet.add(5)
+            assert await cluster.run(waiting) == 5
+
+
+async def test_silent_subscription_does_not_affect_a_rollback() -> None:
+    async with ActorTestCluster([Wallet], hosts=2) as cluster:
+        wallet = cluster.client.actor(Wallet, "a")
+        await wallet.add(100)
+        async with aclosing(wallet.watch()) as balances:
+            assert await anext(balances) == 100
+            await cluster.advance(MINUTE_MS)
+            with pytest.raises(ActorFailedError, match="declined"):
+                await wallet.pay(500)
+            assert await wallet.add(1) == 101
+            assert await anext(balances) == 101
+        await cluster.kill(cluster.owner(Wallet, "a"))
+        await cluster.until(cluster.settled)
+        assert await wallet.add(0) == 101
+
+
+@pytest.mark.parametrize("local", [False, True])
+async def test_timeout_covers_the_first_result(local: bool) -> None:
+    async with ActorTestCluster([Wallet]) as cluster:
+        wallet = get_client(cluster, local=local).actor(Wallet, "a")
+        with pytest.raises(OutcomeUnknownError):
+            await anext(wallet.watch(delay_ms=TIMEOUT_MS + 1000))
+
+
+class StalledStore(MemoryStore):
+    async def commit(self, commit: Commit) -> int:
+        await asyncio.sleep(MINUTE_MS / 1000)
+        return await super().commit(commit)
+
+
+@pytest.mark.parametrize("local", [False, True])
+async def test_timeout_covers_the_commit_of_the_first_result(local: bool) -> None:
+    async with ActorTestCluster([Wallet], store=StalledStore()) as cluster:
+        wallet = get_client(cluster, local=local).actor(Wallet, "a")
+        with pytest.raises(OutcomeUnknownError):
+            await anext(wallet.watch(fee=1))
+
+
+async def test_timeout_covers_the_wait_for_a_host() -> None:
+    async with ActorTestCluster([Wallet], hosts=1) as cluster:
+        await cluster.kill(cluster.owner(Wallet, "a"))
+        with pytest.raises(NotServedError):
+            await cluster.run(anext(cluster.client.actor(Wallet, "a").watch()))
+
+
+async def test_timeout_covers_each_result_of_a_stream_that_does_not_interleave() -> None:
+    async with ActorTestCluster([Wallet]) as cluster:
+        balances = cluster.client.actor(Wallet, "a").block()
+        await anext(balances)
+        with pytest.raises(OutcomeUnknownError):
+            await cluster.run(anext(balances))
+
+
+@pytest.mark.parametrize(
+    ("fault", "within_ms"),
+    [
+        (ActorTestCluster.kill, 1000),
+        (move, 1000),
+        (ActorTestCluster.stop, 1000),
+        (ActorTestCluster.isolate, 6000),
+        (pause, 30_000),
+        (partition, 30_000),
+    ],
+)
+async def test_silent_subscription_ends_when_its_host_fails(fault: Fault, within_ms: int) -> None:
+    async with ActorTestCluster([Wallet], hosts=2) as cluster:
+        wallet = cluster.client.actor(Wallet, "a")
+        balances = wallet.watch()
+        await anext(balances)
+        waiting = asyncio.ensure_future(anext(balances))
+        await cluster.advance(2 * TIMEOUT_MS)
+        assert not waiting.done()
+        await fault(cluster, cluster.owner(Wallet, "a"))
+        await cluster.advance(within_ms)
+        assert isinstance(waiting.exception(), OutcomeUnknownError)
+
+
+@pytest.mark.parametrize("local", [False, True])
+async def test_host_drops_a_subscription_that_its_reader_closes(local: bool) -> None:
+    async with ActorTestCluster([Wallet]) as cluster:
+        async with aclosing(get_client(cluster, local=local).actor(Wallet, "a").watch()) as balances:
+            await anext(balances)
+            await cluster.advance(2 * TIMEOUT_MS)
+            assert Wallet.subscribers == 1
+        await cluster.advance(100)
+        assert Wallet.subscribers == 0
+
+
+async def test_host_drops_a_subscription_whose_reader_is_killed() -> None:
+    async with ActorTestCluster([Wallet], hosts=2) as cluster:
+        (reader,) = cluster.hosts.keys() - {cluster.owner(Wallet, "a")}
+
+        async def read() -> None:
+            async for _ in cluster.hosts[reader].client.actor(Wallet, "a").watch():
+                pass
+
+        cluster.processes[reader].start(read())
+        await cluster.advance(2 * TIMEOUT_MS)
+        assert Wallet.subscribers == 1
+        await cluster.kill(reader)
+        await cluster.advance(100)
+        assert Wallet.subscribers == 0
