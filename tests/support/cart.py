@@ -11,12 +11,12 @@ class Cart(Actor):
     """A shopping cart that stores its item count."""
 
     async def on_activate(self) -> None:
-        self.count = int(await self.context.load() or b"0")
+        self.count = int(await self.context.load_bytes() or b"0")
 
     @method
     async def add(self, quantity: int = 1) -> int:
         """Add items, save the count, and return it."""
-        await self.context.save(str(self.count + quantity).encode())
+        await self.context.save_bytes(str(self.count + quantity).encode())
         self.count += quantity
         return self.count
 

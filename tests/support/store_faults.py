@@ -33,11 +33,11 @@ class Cart(Actor):
     ends: ClassVar[list[str]] = []
 
     async def on_activate(self) -> None:
-        self.count = int(await self.context.load() or b"0")
+        self.count = int(await self.context.load_bytes() or b"0")
 
     async def on_deactivate(self, reason: DeactivationReason) -> None:
         try:
-            await self.context.save(str(self.count).encode())
+            await self.context.save_bytes(str(self.count).encode())
             Cart.ends.append(f"{reason.value}: saved {self.count}")
         except Exception as error:  # noqa: BLE001
             Cart.ends.append(f"{reason.value}: {type(error).__name__}")
@@ -47,7 +47,7 @@ class Cart(Actor):
     @method
     async def add(self) -> int:
         self.count += 1
-        await self.context.save(str(self.count).encode())
+        await self.context.save_bytes(str(self.count).encode())
         return self.count
 
     @method

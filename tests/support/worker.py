@@ -62,7 +62,7 @@ class Worker(Actor):
             except asyncio.CancelledError:
                 Worker.log.append("cancelled")
         if saves:
-            await self.context.save(b"too late")
+            await self.context.save_bytes(b"too late")
         if fails:
             raise KeyError("too late")
         return "done"

@@ -42,7 +42,7 @@ class Cart(Actor):
     ends: ClassVar[list[str]] = []
 
     async def on_activate(self) -> None:
-        self.count = int(await self.context.load() or b"0")
+        self.count = int(await self.context.load_bytes() or b"0")
 
     async def on_deactivate(self, reason: DeactivationReason) -> None:
         Cart.ends.append(reason.value)
@@ -53,7 +53,7 @@ class Cart(Actor):
     @method
     async def add(self, quantity: int = 1) -> int:
         self.count += quantity
-        await self.context.save(str(self.count).encode())
+        await self.context.save_bytes(str(self.count).encode())
         return self.count
 
     @method
@@ -115,7 +115,7 @@ def test_a_killed_host_does_nothing_when_the_test_ends(caplog: pytest.LogCapture
             try:
                 await asyncio.sleep(5)
             finally:
-                await self.context.save(b"late")
+                await self.context.save_bytes(b"late")
 
     store = MemoryStore()
 

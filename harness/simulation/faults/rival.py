@@ -29,7 +29,7 @@ class Ledger(Actor):
     @method
     async def touch(self) -> None:
         """Rewrite the stored state unchanged."""
-        await self.context.save(await self.context.load() or b"[]")
+        await self.context.save_bytes(await self.context.load_bytes() or b"[]")
 
 
 async def take_store(world: World, for_ms: int) -> None:

@@ -97,7 +97,7 @@ class Ledger(Actor):
     async def on_activate(self) -> None:
         """Load the list."""
         with RecordedTurn(self, "on_activate"):
-            self.values = json.loads(await self.context.load() or b"[]")
+            self.values = json.loads(await self.context.load_bytes() or b"[]")
 
     async def on_deactivate(self, reason: DeactivationReason) -> None:
         """Simulate a brief cleanup."""
@@ -110,7 +110,7 @@ class Ledger(Actor):
         with RecordedTurn(self, "append", token=token) as turn:
             await _work(turn, hold_ms, ending == "resists")
             values = [*self.values, value]
-            await self.context.save(json.dumps(values).encode())
+            await self.context.save_bytes(json.dumps(values).encode())
             turn.mark_running()
             self.values = values
             if ending == "raises":
@@ -138,7 +138,7 @@ class Notebook(Actor):
             process = _get_process()
             if process.host.process.random.random() < 0.1:
                 raise PlannedError("on_activate")
-            self.pages = json.loads(await self.context.load() or b"{}")
+            self.pages = json.loads(await self.context.load_bytes() or b"{}")
             self.name = f"{process.name} {process.recorder.new_process()}"
 
     async def on_deactivate(self, reason: DeactivationReason) -> None:
@@ -153,17 +153,17 @@ class Notebook(Actor):
         with RecordedTurn(self, "write", token=token):
             self.pages[self.name] = self.pages.get(self.name, 0) + 1
             if saves:
-                await asyncio.gather(self._save(), self.context.load())
+                await asyncio.gather(self._save(), self.context.load_bytes())
             return self.pages[self.name]
 
     @method(interleave=True)
     async def look(self, _token: str) -> None:
         """Load the pages a few times, concurrently with other turns' saves."""
         for _ in range(3):
-            await self.context.load()
+            await self.context.load_bytes()
 
     async def _save(self) -> None:
-        await self.context.save(json.dumps(self.pages).encode())
+        await self.context.save_bytes(json.dumps(self.pages).encode())
 
     @method
     async def leave_task(self, token: str) -> None:

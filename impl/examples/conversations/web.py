@@ -41,7 +41,7 @@ class Conversation(Actor):
 
     async def on_activate(self) -> None:
         """Load the history."""
-        self.said: list[str] = json.loads(await self.context.load() or b"[]")
+        self.said: list[str] = json.loads(await self.context.load_bytes() or b"[]")
         self.stopped = False
 
     @method
@@ -56,7 +56,8 @@ class Conversation(Actor):
                 yield word
         finally:
             self.said = [*self.said, question, answer]
-            await asyncio.shield(self.context.save(json.dumps(self.said).encode()))  # the reader may leave meanwhile
+            # The reader may leave meanwhile.
+            await asyncio.shield(self.context.save_bytes(json.dumps(self.said).encode()))
 
     @method(interleave=True)
     async def stop(self) -> None:

@@ -422,7 +422,7 @@ async def test_fields_that_a_reload_would_lose_are_rejected() -> None:
 
         @method
         async def overwrite(self) -> None:
-            await self.context.save(b"bytes")
+            await self.context.save_bytes(b"bytes")
 
     async with ActorTestCluster(actors=[Customer]) as cluster:
         customer = cluster.client.actor(Customer, "a")
@@ -430,7 +430,7 @@ async def test_fields_that_a_reload_would_lose_are_rejected() -> None:
         with pytest.raises(ActorFailedError, match=r"history\.events\.all\[\.\.\.\]\.article` would be lost"):
             await customer.add("tea")
         with pytest.raises(
-            ActorFailedError, match="save would replace the persistent attribute of actor type Customer"
+            ActorFailedError, match="save_bytes would replace the persistent attribute of actor type Customer"
         ):
             await customer.overwrite()
         assert await customer.add("") == 2
@@ -656,7 +656,7 @@ class Chat(Actor):
 
     @method
     async def get(self) -> list[str]:
-        await self.context.load()
+        await self.context.load_bytes()
         return self.said
 
 

@@ -43,7 +43,7 @@ class Export(Actor):
         Export.most = max(Export.most, Export.running[actor_id])
         try:
             await asyncio.sleep(TURN_MS / 1000)
-            await self.context.save(b"written")
+            await self.context.save_bytes(b"written")
         finally:
             Export.running[actor_id] -= 1
         return actor_id
@@ -140,7 +140,7 @@ class Game(Actor):
     """Saves its state only in `on_deactivate`, which takes two seconds."""
 
     async def on_activate(self) -> None:
-        self.score = int(await self.context.load() or b"0")
+        self.score = int(await self.context.load_bytes() or b"0")
 
     @method
     async def hit(self) -> int:
@@ -149,7 +149,7 @@ class Game(Actor):
 
     async def on_deactivate(self, reason: DeactivationReason) -> None:
         await asyncio.sleep(2)
-        await self.context.save(str(self.score).encode())
+        await self.context.save_bytes(str(self.score).encode())
 
 
 @pytest.mark.parametrize("change", ["stop", "move", "add_host"])

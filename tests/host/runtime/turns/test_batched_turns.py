@@ -50,7 +50,7 @@ class Log(Actor):
 
     @method
     async def is_stored(self) -> bool:
-        return self.entries[-1].encode() in (await self.context.load() or b"")
+        return self.entries[-1].encode() in (await self.context.load_bytes() or b"")
 
 
 class SlowStore(MemoryStore):

@@ -121,7 +121,7 @@ async def test_save_cannot_replace_unloaded_state() -> None:
     class Blind(Actor):
         @method
         async def save(self, value: bytes) -> None:
-            await self.context.save(value)
+            await self.context.save_bytes(value)
 
     async with ActorTestCluster([Blind], hosts=2) as cluster:
         await cluster.client.actor(Blind, "a").save(b"first")
