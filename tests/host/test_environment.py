@@ -29,6 +29,7 @@ LOCAL, REMOTE = "127.0.0.1", "192.0.2.7"
         (None, None, REMOTE, True, "192.0.2.7:0", "192.0.2.7:9"),
         (None, None, "2001:db8::7", True, "[2001:db8::7]:0", "[2001:db8::7]:9"),
         ("0.0.0.0:9", None, REMOTE, False, "0.0.0.0:9", "192.0.2.7:9"),
+        ("0.0.0.0:8-10", None, REMOTE, False, "0.0.0.0:8-10", "192.0.2.7:9"),
         ("[::]:0", None, LOCAL, False, "[::]:0", "127.0.0.1:9"),
         ("192.0.2.8:9", None, REMOTE, False, "192.0.2.8:9", "192.0.2.8:9"),
         ("127.0.0.1:9", "proxy:80", REMOTE, False, "127.0.0.1:9", "proxy:80"),
@@ -54,6 +55,7 @@ def test_listen_and_advertised_addresses_are_derived(
         ("127.0.0.1:0", None, "^listen: other machines cannot dial 127.0.0.1:0"),
         ("0.0.0.0:9", "localhost:9", "^advertise: other machines cannot dial localhost:9"),
         (None, "proxy:80", "^advertise: proxy:80 needs `listen`"),
+        ("0.0.0.0:8-10", "proxy:80", "^advertise: proxy:80 names one port, so `listen` cannot be the range"),
     ],
 )
 def test_unreachable_or_insecure_address_is_rejected_if_replicas_are_remote(

@@ -20,8 +20,9 @@ import pytest
 
 from callboard.cli.dependent import wrap_command
 from callboard.host import Host, HostSettings, MemoryStore
+from callboard.server.replica import Replica
 from callboard.testing import ActorTestCluster
-from callboard.transport import listener
+from callboard.transport import grpc_transport, listener
 from harness.cluster.alerts import HOSTS, scrape
 from harness.cluster.processes import REPOSITORY, PortLease
 from harness.tools.docs import extract_blocks
@@ -156,3 +157,42 @@ async def test_busy_single_port_suggests_range(ip: str) -> None:
 def test_invalid_range_is_rejected(address: str) -> None:
     with pytest.raises(ValueError, match=r"^metrics: "):
         HostSettings(metrics=address)
+    with pytest.raises(ValueError, match=r"^listen: "):
+        Host(actors=[Cart], store=MemoryStore(), listen=address)
+
+
+def make_worker(replica: Replica, listen: str, store: MemoryStore) -> Host:
+    cluster = f"127.0.0.1:{replica.grpc_port}"
+    return Host(actors=[Cart], cluster=cluster, listen=listen, store=store, settings=HostSettings(linger_ms=0))
+
+
+@pytest.mark.slow
+async def test_workers_share_a_range_of_ports(ip: str, caplog: pytest.LogCaptureFixture) -> None:
+    store = MemoryStore()
+    async with run_replica() as replica:
+        first, second, third, stopped = (make_worker(replica, f"{ip}:7301-7302", store) for _ in range(4))
+        async with first, second:
+            assert (first.address, second.address) == (f"{ip}:7301", f"{ip}:7302")
+            assert second.name.endswith("-7302")
+            starting = asyncio.ensure_future(third.start())
+            interrupted = asyncio.ensure_future(stopped.start())
+            await until(lambda: caplog.text.count("until a port of the range is free") == 2, "two workers wait")
+            await stopped.leave()
+            await first.leave()
+            await starting
+            assert third.address == f"{ip}:7301"
+            await third.leave()
+            with pytest.raises(OSError, match=f"listen: the host was stopped before a port of {ip}:7301-7302 was free"):
+                await interrupted
+
+
+async def test_worker_skips_a_port_that_is_taken_after_its_check(ip: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    def check_with_rival(flag: str, host: str, port: int) -> None:
+        listener.check_can_bind(flag, host, port)
+        if port == 7301:
+            rivals.enter_context(socket.create_server((host, port)))
+
+    monkeypatch.setattr(grpc_transport, "check_can_bind", check_with_rival)
+    with ExitStack() as rivals:
+        async with run_replica() as replica, make_worker(replica, f"{ip}:7301-7302", MemoryStore()) as host:
+            assert host.address == f"{ip}:7302"

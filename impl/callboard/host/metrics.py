@@ -18,14 +18,13 @@ from callboard.host.common.logs import get_logger
 from callboard.host.common.stats import CallStats
 from callboard.host.health import Health
 from callboard.host.runtime.owned.supervisor import KeySupervisor
-from callboard.host.settings import parse_port_range
+from callboard.host.settings import PORT_RETRY_S, parse_port_range
 from callboard.transport.http import PROBES, HttpPort
 from callboard.transport.listener import AddressError, PortInUseError
 from callboard.transport.tls import CertificateReloader
 
 log = get_logger(__name__)
 
-PORT_RETRY_S = 1.0
 CONNECTIONS_MAX = 16
 """Limit on pending connections to the metrics port. Exceeding it closes the oldest."""
 

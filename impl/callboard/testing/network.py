@@ -31,7 +31,7 @@ from callboard.transport import (
     Transport,
 )
 from callboard.transport.identity import ANY_REPLICA, CertificateError, Identity, ServingIdentity, check
-from callboard.transport.listener import AddressNotYetError
+from callboard.transport.listener import PortInUseError
 from callboard.transport.tls import CertificateReloader
 from callboard.util.futures import TimeLimit
 
@@ -162,7 +162,7 @@ class _Transport:
         try:
             server.port = self.network.listen(host, port, server)
         except OSError as error:
-            raise AddressNotYetError(f"{flag}: cannot listen on {host or '*'}:{port}: {error}") from None
+            raise PortInUseError(f"{flag}: cannot listen on {host or '*'}:{port}: {error}") from None
         return server
 
     def dial(
