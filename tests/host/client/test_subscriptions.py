@@ -1,24 +1,34 @@
 """Interleaving streams may stay silent, but end when their host or their reader fails."""
 
 import asyncio
+import signal
+import sys
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import aclosing
 from typing import ClassVar
 
 import pytest
 
+from callboard.cli.dependent import wrap_command
 from callboard.host import (
     Actor,
     ActorFailedError,
+    CallSettings,
     Client,
+    Commit,
     MemoryStore,
     NotServedError,
     OutcomeUnknownError,
+    Router,
     method,
     persistent,
 )
-from callboard.host.stores.base import Commit
 from callboard.testing import ActorTestCluster
+from callboard.transport import grpc_transport
+from callboard.util.addresses import parse_host_port
+from harness.cluster.processes import DEADLINE_S
+from tests.support.replicas import make_host, run_replica, until
+from tests.support.transports import Relay
 
 TIMEOUT_MS = 10_000
 MINUTE_MS = 60_000
@@ -87,6 +97,7 @@ async def move(cluster: ActorTestCluster, _name: str) -> None:
     await cluster.move(Wallet, "a")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("local", [False, True])
 async def test_subscription_receives_a_result_after_a_silent_hour(local: bool) -> None:
     async with ActorTestCluster([Wallet], hosts=2) as cluster:
@@ -202,3 +213,66 @@ async def test_host_drops_a_subscription_whose_reader_is_killed() -> None:
         await cluster.kill(reader)
         await cluster.advance(100)
         assert Wallet.subscribers == 0
+
+
+# -- failures that only gRPC's keepalives reveal, and that the simulated network therefore does not -------------------
+
+READER = """
+import asyncio, sys
+from collections.abc import AsyncIterator
+from callboard.host import Actor, Router, method
+
+class Wallet(Actor):
+    @method(interleave=True)
+    async def watch(self) -> AsyncIterator[int]:
+        yield 0
+
+async def read():
+    async with Router(cluster=sys.argv[1]) as router:
+        async for cents in router.client.actor(Wallet, "a", timeout_ms=120_000).watch():
+            print(cents, flush=True)
+
+asyncio.run(read())
+"""
+
+
+@pytest.fixture
+def short_keepalives(monkeypatch: pytest.MonkeyPatch) -> None:
+    original = grpc_transport._keepalive_options
+    monkeypatch.setattr(
+        grpc_transport, "_keepalive_options", lambda idle_ms, timeout_ms: original(idle_ms // 10, timeout_ms // 4)
+    )
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("short_keepalives")
+async def test_both_ends_drop_a_subscription_after_a_partition_between_them() -> None:
+    async with run_replica() as replica, make_host(replica, "h", Wallet, store=MemoryStore()) as host:
+        relay = Relay(parse_host_port(host.address)[1])
+        calls = CallSettings(timeout_ms=2 * MINUTE_MS, dial={host.address: f"127.0.0.1:{await relay.start()}"})
+        async with Router(cluster=f"127.0.0.1:{replica.grpc_port}", calls=calls) as router:
+            balances = router.client.actor(Wallet, "a").watch()
+            await anext(balances)
+            relay.passing.clear()
+            with pytest.raises(OutcomeUnknownError, match="the connection to host h"):
+                await asyncio.wait_for(anext(balances), DEADLINE_S)
+            await until(lambda: Wallet.subscribers == 0, "the host drops the subscription")
+        await relay.close()
+
+
+@pytest.mark.slow
+@pytest.mark.process
+@pytest.mark.usefixtures("short_keepalives")
+async def test_host_drops_a_subscription_whose_reader_is_frozen() -> None:
+    async with run_replica() as replica, make_host(replica, "h", Wallet, store=MemoryStore()):
+        command = wrap_command(sys.executable, "-c", READER, f"127.0.0.1:{replica.grpc_port}")
+        reader = await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.PIPE)
+        try:
+            assert reader.stdout is not None
+            assert await reader.stdout.readline() == b"0\n"
+            assert Wallet.subscribers == 1
+            reader.send_signal(signal.SIGSTOP)
+            await until(lambda: Wallet.subscribers == 0, "the host drops the subscription")
+        finally:
+            reader.kill()
+            await reader.wait()
