@@ -27,7 +27,7 @@ from rich.console import Console
 from callboard.core.state.slot_records import HandoffSettings, HostRecord
 from callboard.core.state.versions import Policy
 from callboard.host.driver import HostRunner
-from callboard.server.hosts import service
+from callboard.server import host_service
 from callboard.server.settings import HostServiceSettings
 from callboard.system import System
 from callboard.testing import network
@@ -254,7 +254,7 @@ async def measure(
     cluster: ModelCluster, hosts: int, costs: Costs, faults: Sequence[str], apart_s: float
 ) -> list[Crash]:
     """Start the fleet, and inject the faults one after another. Followers take turns."""
-    with patch.object(service, "REDIRECTS_PER_SECOND", hosts):  # shortens the setup
+    with patch.object(host_service, "REDIRECTS_PER_SECOND", hosts):  # shortens the setup
         await cluster.start(0)
         await asyncio.gather(*[cluster.add_host() for _ in range(hosts)])
         await asyncio.sleep(7)

@@ -10,8 +10,8 @@ from callboard.core.hosts import connection
 from callboard.core.hosts.connection import Connection, Probe
 from callboard.core.hosts.known_hosts import Liveness
 from callboard.core.hosts.leases import NEVER_MS
+from callboard.server.host_service import HostService
 from callboard.server.hosts.admission import QuorumProbes
-from callboard.server.hosts.service import HostService
 from harness.seeded_bugs.registry import Bug, Registrar, Scope
 
 BUGS: list[Bug] = []

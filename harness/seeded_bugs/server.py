@@ -23,8 +23,8 @@ from callboard.server.hosts.stream import HostSender
 from callboard.server.hosts.watches import Watch, Watches
 from callboard.server.leader import epoch
 from callboard.server.leader.epoch import LeaderEpoch
-from callboard.server.leader.proposer import Proposer
-from callboard.server.leader.quorum_checks import QuorumChecks
+from callboard.server.proposer import Proposer
+from callboard.server.quorum_checks import QuorumChecks
 from callboard.server.replica import Replica
 from callboard.server.settings import ServerSettings
 from callboard.server.state_machine import ReplicatedStateMachine
@@ -65,7 +65,7 @@ def relays_wait_longer_for_each_leader(patched: pytest.MonkeyPatch) -> None:
 @bug("GoneImpliesLeaseExpired")
 def old_group_renews_leases(patched: pytest.MonkeyPatch) -> None:
     """A group of replicas renews leases although the cluster has moved into another one."""
-    original = epoch.restore_awaited
+    original = group.restore_awaited
 
     def awaited(state: ReplicatedState, settings: ServerSettings) -> str | None:
         return original(evolve(state, successor=None), settings)

@@ -80,7 +80,7 @@ async def diagnose(cluster: ActorTestCluster) -> list[str]:
 
 def count_by_fault(cluster: ActorTestCluster, metric: str) -> dict[str, float]:
     leader = cluster.replicas[cluster.log.leader or ""]
-    families = HostNamespaceCollector(leader.group, leader.epochs, cluster.clock).collect()
+    families = HostNamespaceCollector(leader.group, leader.epochs.leader_runners, cluster.clock).collect()
     (found,) = (each for each in families if each.name == f"callboard_namespace_{metric}")
     return {each.labels["fault"]: each.value for each in found.samples if each.value}
 

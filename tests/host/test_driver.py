@@ -20,7 +20,7 @@ from callboard.host import Host, HostRefusedError, MemoryStore, StoreOwnership, 
 from callboard.host.runtime.handoff import Handoff
 from callboard.protos import convert
 from callboard.protos.generated import admin_pb2, host_pb2
-from callboard.server.hosts.service import SERVICE
+from callboard.server.host_service import SERVICE
 from callboard.system import System
 from callboard.testing import ActorTestCluster
 from callboard.testing.cluster import NAMESPACE

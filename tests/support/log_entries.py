@@ -1,6 +1,6 @@
 """Checks that every proposed command fits into a log entry, for tests that drive a leader without a server.
 
-Full replicas need no such check: `server/leader/proposer.py` logs an error, which fails the test or simulation.
+Full replicas need no such check: `server/proposer.py` logs an error, which fails the test or simulation.
 """
 
 from __future__ import annotations

@@ -20,9 +20,8 @@ from callboard.core.state.commands import CommitHostBatch
 from callboard.core.state.slot_records import HandoffSettings, HostRecord
 from callboard.host import Actor, CallSettings, Host, HostSettings
 from callboard.server.dapr.generated import placement_pb2
-from callboard.server.dapr.settings import SidecarSettings
 from callboard.server.replica import Replica
-from callboard.server.settings import HostServiceSettings, ServerSettings
+from callboard.server.settings import HostServiceSettings, ServerSettings, SidecarSettings
 from callboard.transport import OK, Channel, Status, StatusError, StreamCall
 from callboard.transport.tls import CertificateReloader
 from harness.cluster.certificates import CertificateAuthority, replica_identity

@@ -12,7 +12,7 @@ from attrs import define, field
 from cryptography import x509
 
 from callboard.server.dapr.generated.sentry_pb2 import SignCertificateRequest, SignCertificateResponse
-from callboard.server.dapr.sentry import SentrySettings
+from callboard.server.settings import SentrySettings
 from callboard.transport import Code, ServerCall, Service, StatusError
 from harness.cluster.certificates import DAY, CertificateAuthority
 from tests.support.transports import Relay, run_server

@@ -96,7 +96,7 @@ Init ==
   /\ after = [r \in Reads |-> {}]
   /\ got = [r \in Reads |-> NoReply]
 
-\* @code: impl/callboard/server/leader/proposer.py::Proposer.propose_at
+\* @code: impl/callboard/server/proposer.py::Proposer.propose_at
 \* @check: tla/check MCMembership
 Call(c) ==
   /\ c \notin called
@@ -121,7 +121,7 @@ Apply(c) ==
   /\ BecomesTable(TableAfter(table, c))
   /\ UNCHANGED <<called, acked, open, after, got>>
 
-\* @code: impl/callboard/server/leader/proposer.py::Proposer.propose_at
+\* @code: impl/callboard/server/proposer.py::Proposer.propose_at
 \* @check: tla/check MCMembership
 Reply(c) ==
   /\ c \in table.applied

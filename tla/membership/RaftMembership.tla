@@ -18,7 +18,7 @@
 \* Log!Name is defined in ReplicatedLog.tla. The code of those steps guards the PySyncObj library, which runs Raft.
 \* To check the code against this module, after `make setup`:
 \*     .venv/bin/python -m harness.traces --spec RaftMembership
-\*     .venv/bin/python -m pytest tests/consensus/pysyncobj_engine/test_walks.py tests/server/leader/test_proposer.py
+\*     .venv/bin/python -m pytest tests/consensus/pysyncobj_engine/test_walks.py tests/server/test_proposer.py
 EXTENDS Integers, FiniteSets, Sequences
 
 CONSTANTS
@@ -199,7 +199,7 @@ LosePower(r) == Log!LosePower(r) /\ Forgets(r)
 -----------------------------------------------------------------------------
 (* Clients, and the service above the engine. *)
 
-\* @code: impl/callboard/server/leader/proposer.py::Proposer.propose_at
+\* @code: impl/callboard/server/proposer.py::Proposer.propose_at
 \* @check: tla/check MCRaftMembership_Retries
 \* @actor: client
 Call(c) ==
@@ -213,7 +213,7 @@ Submits(sub) ==
   /\ submissions' = submissions \cup {sub}
   /\ UNCHANGED <<logVars, state, requests, successes, readRequests, readReplies, operatorVars, states, bound>>
 
-\* @code: impl/callboard/server/leader/proposer.py::Proposer._propose_with_retries
+\* @code: impl/callboard/server/proposer.py::Proposer._propose_with_retries
 \* @check: tla/check MCFailover
 \* @actor: replica r
 Submit(r, c) ==
@@ -221,7 +221,7 @@ Submit(r, c) ==
   /\ c \in requests
   /\ Submits(Submission("command", c, state[r].epoch))
 
-\* @code: impl/callboard/server/leader/proposer.py::Proposer.open
+\* @code: impl/callboard/server/proposer.py::Proposer.open
 \* @check: tla/check MCRaftMembership_ExpiredRetry
 \* @actor: replica r
 SubmitExpiry(r, s) ==

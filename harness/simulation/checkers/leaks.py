@@ -19,9 +19,9 @@ from callboard.host.common.results import Sink
 from callboard.host.common.stats import TypeStats
 from callboard.host.runtime.activations.activation import Activation
 from callboard.host.runtime.reminders.delivery import ReminderDelivery
+from callboard.server.host_service import HostService
 from callboard.server.hosts import relay
-from callboard.server.hosts.service import HostService
-from callboard.server.leader.proposer import Proposer
+from callboard.server.proposer import Proposer
 from callboard.testing.virtual_time import Process
 from callboard.util.permits import Permits
 from harness.checkers.violation import PropertyViolation

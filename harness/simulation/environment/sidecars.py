@@ -9,7 +9,7 @@ from typing import TypeVar
 
 from attrs import define, field
 
-from callboard.server.dapr.settings import SidecarSettings as ServiceSettings
+from callboard.server.settings import SidecarSettings as ServiceSettings
 from callboard.testing.virtual_time import Process
 from callboard.transport import Transport
 from harness.checkers.violation import PropertyViolation

@@ -10,8 +10,8 @@ import structlog
 
 from callboard.cli.types import Decorator, DurationMs, HostPort, stack_decorators
 from callboard.core.durations import format_duration_ms
-from callboard.server.dapr.sentry import SentrySettings, find_token_file
-from callboard.server.dapr.settings import SidecarSettings
+from callboard.server.dapr.sentry import find_token_file
+from callboard.server.settings import SentrySettings, SidecarSettings
 
 log = structlog.get_logger(__name__)
 

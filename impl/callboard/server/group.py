@@ -5,12 +5,40 @@ from __future__ import annotations
 from callboard.consensus.interface import Engine
 from callboard.core.hosts.replicas import find_cluster_mismatch
 from callboard.core.state.records import ReplicatedState
-from callboard.server.leader.epoch import restore_awaited
+from callboard.protos.generated import admin_pb2
 from callboard.server.leader_address import LeaderEndpoint, resolve_leader_address, resolve_own_address
 from callboard.server.settings import ServerSettings
 from callboard.server.state_machine import ReplicatedStateMachine
 from callboard.transport import Code, Reason, Status
-from callboard.util.addresses import is_loopback
+from callboard.util.addresses import format_redirect, is_loopback
+
+RESTORE_COMMAND = "`callboard resize` when moving a cluster, otherwise `callboard restore`"
+_GROUP_STATE_TEXTS = {
+    admin_pb2.GROUP_STATE_RESTORING: f"a restore is not complete; if it was interrupted, repeat {RESTORE_COMMAND}",
+    admin_pb2.GROUP_STATE_AWAITING_LEADER: (
+        "this replica has no data and is waiting for a leader; if this persists, run `callboard doctor`"
+    ),
+    admin_pb2.GROUP_STATE_AWAITING_RESTORE: f"waiting for a restore: run or repeat {RESTORE_COMMAND}",
+}
+
+
+def find_group_state(state: ReplicatedState, settings: ServerSettings) -> admin_pb2.GroupState.ValueType:
+    """Return whether this group accepts hosts and changes, as a reason code."""
+    if state.successor is not None:
+        return admin_pb2.GROUP_STATE_MOVED
+    if state.restoring:
+        return admin_pb2.GROUP_STATE_RESTORING
+    if state.is_new and (settings.await_restore or state.awaiting):
+        # Without an epoch, this may be a replica that lost its disk in an otherwise healthy group.
+        return admin_pb2.GROUP_STATE_AWAITING_RESTORE if state.epoch else admin_pb2.GROUP_STATE_AWAITING_LEADER
+    return admin_pb2.GROUP_STATE_OPEN
+
+
+def restore_awaited(state: ReplicatedState, settings: ServerSettings) -> str | None:
+    """Return why joins and changes are blocked (the group is retired or awaits a restore), or None."""
+    if state.successor is not None:
+        return format_redirect(state.successor.addresses)
+    return _GROUP_STATE_TEXTS.get(find_group_state(state, settings))
 
 
 class GroupView:

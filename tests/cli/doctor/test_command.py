@@ -35,8 +35,8 @@ from callboard.core.state.slot_records import StoreOwnership
 from callboard.host import Actor, ActorFailedError, ActorKey, Host, MemoryStore, Reminder
 from callboard.host.common.limits import FAILURES
 from callboard.protos.generated import actors_pb2, admin_pb2
+from callboard.server.group import restore_awaited
 from callboard.server.hosts.stream import LeaderContact
-from callboard.server.leader.epoch import restore_awaited
 from callboard.server.replica import Replica
 from callboard.server.settings import HostServiceSettings
 from callboard.system import System, SystemClock

@@ -31,8 +31,8 @@ from callboard.core.state.versions import Policy
 from callboard.protos import convert
 from callboard.protos.generated import admin_pb2, host_pb2
 from callboard.server.hosts import relay
-from callboard.server.leader.proposer import ProposalLimits, Proposer
-from callboard.server.leader.quorum_checks import QuorumChecks
+from callboard.server.proposer import ProposalLimits, Proposer
+from callboard.server.quorum_checks import QuorumChecks
 from callboard.server.state_machine import ReplicatedStateMachine
 from callboard.testing.cluster import ADMIN
 from callboard.testing.virtual_time import advance, settle

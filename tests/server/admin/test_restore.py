@@ -33,7 +33,7 @@ from callboard.core.state.versions import Policy
 from callboard.host import Host, MemoryStore
 from callboard.server.admin import service
 from callboard.server.admin.restore import RestoreRejectedError
-from callboard.server.leader.epoch import RESTORE_COMMAND
+from callboard.server.group import RESTORE_COMMAND
 from callboard.server.replica import Replica
 from harness.cluster.processes import DEADLINE_S, wait_until
 from tests.support.cart import Cart

@@ -15,8 +15,9 @@ from attrs import evolve
 from callboard.protos.generated.console_pb2 import Question
 from callboard.server.dapr import sentry
 from callboard.server.dapr.generated.sentry_pb2 import SignCertificateRequest
-from callboard.server.dapr.sentry import SentryError, SentryIdentity, SentrySettings
+from callboard.server.dapr.sentry import SentryError, SentryIdentity
 from callboard.server.health import inspect_certificates
+from callboard.server.settings import SentrySettings
 from callboard.transport import ServerCall, Service, StatusError
 from callboard.transport.grpc_transport import GrpcTransport
 from callboard.transport.identity import ReplicaIdentity

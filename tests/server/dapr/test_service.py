@@ -15,9 +15,9 @@ from callboard.consensus.interface import ApplyResult, ReadFailed
 from callboard.core.state.commands import CommitBatch, CreateNamespace, DeleteNamespace
 from callboard.core.state.sidecar_records import SidecarRecord
 from callboard.server.dapr.generated import placement_pb2
-from callboard.server.dapr.service import StallWatch
 from callboard.server.dapr.stream import SidecarStream
 from callboard.server.replica import Replica
+from callboard.server.sidecar_service import StallWatch
 from callboard.transport import StatusError
 from callboard.util.permits import Permits
 from harness.cluster.processes import DEADLINE_S

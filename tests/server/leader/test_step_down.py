@@ -21,9 +21,9 @@ from callboard.consensus.interface import NotApplied
 from callboard.core.fitness import Condition
 from callboard.core.state.commands import CreateNamespace
 from callboard.protos.generated import admin_pb2
-from callboard.server.dapr.service import SidecarService
 from callboard.server.leader.port_probes import SERVICE, PortProber
 from callboard.server.replica import Replica
+from callboard.server.sidecar_service import SidecarService
 from callboard.testing import ActorTestCluster
 from callboard.transport import OK, ServerCall, Status
 from callboard.transport.identity import read_certificate

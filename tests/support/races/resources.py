@@ -16,9 +16,9 @@ from callboard.host.client.stream import CallStream, ServerCallStream
 from callboard.host.runtime.activations.activation import Activation
 from callboard.host.runtime.calls.early_calls import EarlyCalls
 from callboard.host.runtime.reminders.delivery import ReminderDelivery
+from callboard.server.host_service import HostService
 from callboard.server.hosts.relay import Relay
-from callboard.server.hosts.service import HostService
-from callboard.server.leader.proposer import Proposer
+from callboard.server.proposer import Proposer
 from tests.support.leaks import track_permits
 
 IN_USE: dict[type[Any], Callable[[Any], object]] = {

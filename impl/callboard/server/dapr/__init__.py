@@ -1,1 +1,1 @@
-"""The I/O layer of the protocol in `core.dapr`: Dapr's gRPC placement service and the Sentry client."""
+"""The I/O layer of the protocol in `core.dapr`: its runner, the streams of sidecars and the Sentry client."""

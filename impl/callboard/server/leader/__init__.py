@@ -1,1 +1,1 @@
-"""Work that only the leader does: epochs, proposals, quorum checks and feature level upgrades."""
+"""Work that only the leader does: epochs, step-downs and feature level upgrades."""

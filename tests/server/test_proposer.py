@@ -13,7 +13,7 @@ from callboard.consensus.memory import MemoryEngine
 from callboard.core.state.commands import CreateNamespace, OpenSession, RemoveTombstones, StartEpoch
 from callboard.core.state.records import CommandResult, ResultCode
 from callboard.server.failing_work import FailingWork
-from callboard.server.leader.proposer import ProposalLimits, Proposer
+from callboard.server.proposer import ProposalLimits, Proposer
 from callboard.server.state_machine import ReplicatedStateMachine
 
 DONE = CommandResult(ResultCode.OK, number=7)
