@@ -4,11 +4,10 @@ When only actor, reminder and test timers are pending, the clock jumps to the ne
 and from each host's placement protocol, so leases do not age. Everything else sees the full duration. Nothing is
 skipped during a fault or while the cluster is changing.
 """
-# ruff: noqa: SLF001 - this module has to know the timers of hosts and routers
+# ruff: noqa: SLF001 - this module is a part of `ActorTestCluster`, and uses `Host._internals`
 
 from __future__ import annotations
 
-import asyncio
 import math
 from typing import Any, Protocol, cast
 
@@ -19,7 +18,6 @@ from callboard.core.hosts.host_events import CancelTurns, HeldGrant
 from callboard.host.driver import HostRunner
 from callboard.host.host import Host
 from callboard.host.router import Router
-from callboard.host.runtime.reminders.queue import ReminderQueue
 from callboard.server.replica import Replica
 from callboard.testing.shared_log import SharedLog
 from callboard.testing.virtual_time import Process, advance, get_virtual_loop
@@ -68,52 +66,42 @@ def _skip(cluster: _Cluster, settling_s: float) -> float | None:
         The seconds remaining until the timer if it belongs to a host, otherwise None.
     """
     loop = get_virtual_loop("a test cluster")
-    hosts = {cluster.processes[name]: host for name, host in cluster.hosts.items()}
+    hosts = {cluster.processes[name]: host._internals for name, host in cluster.hosts.items()}
     replicas = [cluster.processes[name] for name in cluster.replicas]
-    timed: list[object] = [cluster.log, cluster._router._watch._timeout]
-    timed += [host._membership.runner._timer for host in hosts.values()]
-    timed += [host._membership.runner for host in hosts.values()]  # each polls the owner of its store
-    timed += [host._prober for host in hosts.values()]
+    timed: list[object] = [cluster.log, cluster._router._watch.timeout]
+    for host in hosts.values():
+        timed += host.list_periodic_parts()
     # asyncpg drops idle connections and statements after five minutes. If that counted as a timer of the test, the
     # cluster would run for QUIET_MS_MIN after each use of a PostgresStore.
     owners = (getattr(timer.callback, "__self__", None) for _, _, timer in loop._timers)
-    timed += [each for each in owners if type(each).__module__ in {"asyncpg.connection", "asyncpg.pool"}]
+    timed += [owner for owner in owners if type(owner).__module__ in {"asyncpg.connection", "asyncpg.pool"}]
     for process, host in hosts.items():
-        process.call(_wait_for_reminder, host._runtime.reminders._queue)
+        process.call(host.reminder_queue.suspend_clock_checks)
     left_s, next_process = loop.find_next_timer(replicas, timed)
     skipped_s = 0 if left_s == math.inf else int(max(0, left_s if next_process in hosts else left_s - settling_s))
     if skipped_s:
         loop.skip(skipped_s, replicas, timed)
     for process, host in hosts.items():
-        process.call(host._runtime.reminders._queue._arm)
+        process.call(host.reminder_queue.resume_clock_checks)
         if skipped_s:
-            _hide_skipped_time(host._membership.runner, 1000 * skipped_s)
+            _hide_skipped_time(host.runner, 1000 * skipped_s)
     return left_s - skipped_s if next_process in hosts else None
-
-
-def _wait_for_reminder(queue: ReminderQueue) -> None:
-    """Set the timer directly to the next reminder, bypassing the periodic checks for wall clock jumps."""
-    if queue._timer is not None and queue._heap:
-        queue._timer.cancel()
-        delay_ms = queue._heap[0][0] - queue._clock.wall_ms()
-        queue._timer = asyncio.get_running_loop().call_later(delay_ms / 1000, queue._on_timer)
 
 
 def _capture_state(cluster: _Cluster) -> object:
     """Return a value that stays equal while the cluster is idle, or None during a fault."""
     processes: list[Process] = list(cluster.processes.values())
-    if any(each.clock_rate != 1 or each.processor is not None for each in processes) or cluster._find_leader() is None:
+    if any(process.clock_rate != 1 or process.processor is not None for process in processes):
+        return None
+    if cluster._find_leader() is None:
         return None
     for name in cluster.processes:
-        if not all(
-            cluster._is_reachable(name, each) and cluster._is_reachable(each, name) for each in cluster.replicas
-        ):
-            return None
-    for host in cluster.hosts.values():
-        protocol = host._membership.runner.protocol
-        if protocol.drained_for and not protocol.health.faults:  # the readmission delay must elapse on the leader
-            return None
-    epochs = (each.leader_epoch for each in cluster.replicas.values() if each.leader_epoch is not None)
+        for replica_name in cluster.replicas:
+            if not (cluster._is_reachable(name, replica_name) and cluster._is_reachable(replica_name, name)):
+                return None
+    if any(host._internals.awaits_readmission for host in cluster.hosts.values()):
+        return None  # the readmission delay must elapse on the leader
+    epochs = (replica.leader_epoch for replica in cluster.replicas.values() if replica.leader_epoch is not None)
     if any(runner.balancer.is_waiting for epoch in epochs for runner in epoch.leader_runners.values()):
         return None  # that wait must elapse on the leader too
     return processes, list(cluster.hosts.values()), cluster._find_leader(), cluster._get_namespace()
@@ -126,7 +114,7 @@ def _hide_skipped_time(runner: HostRunner, skipped_ms: int) -> None:
         connection = _LateConnection(connection)
         runner.connection = cast("Connection", connection)
     connection.late_ms += skipped_ms
-    runner._timer.due_ms += skipped_ms
+    runner.timer.due_ms += skipped_ms
 
 
 @define
@@ -138,10 +126,10 @@ class _LateConnection:
 
     def handle(self, event: ConnectionEvent, now_ms: int) -> list[ConnectionEffect]:
         return [
-            evolve(each, lease_expires_at_ms=each.lease_expires_at_ms + self.late_ms)
-            if isinstance(each, CancelTurns)
-            else each
-            for each in self.own.handle(event, now_ms - self.late_ms)
+            evolve(effect, lease_expires_at_ms=effect.lease_expires_at_ms + self.late_ms)
+            if isinstance(effect, CancelTurns)
+            else effect
+            for effect in self.own.handle(event, now_ms - self.late_ms)
         ]
 
     def next_deadline_ms(self) -> int | None:
@@ -160,19 +148,19 @@ class _LateConnection:
 class _LateProtocol:
     """Wraps a `HostProtocol`, subtracting the skipped time from each `now_ms` argument."""
 
-    of: _LateConnection
+    connection: _LateConnection
 
     def admit(self, actor_type: str, slot: int, now_ms: int, actor_id: str | None = None) -> object:
-        return self.of.own.host.admit(actor_type, slot, now_ms - self.of.late_ms, actor_id)
+        return self.connection.own.host.admit(actor_type, slot, now_ms - self.connection.late_ms, actor_id)
 
     def admits_within(self, grant: HeldGrant, now_ms: int) -> bool:
-        return self.of.own.host.admits_within(grant, now_ms - self.of.late_ms)
+        return self.connection.own.host.admits_within(grant, now_ms - self.connection.late_ms)
 
     def passes_lease_check(self, grant: HeldGrant, now_ms: int) -> bool:
-        return self.of.own.host.passes_lease_check(grant, now_ms - self.of.late_ms)
+        return self.connection.own.host.passes_lease_check(grant, now_ms - self.connection.late_ms)
 
     def lease_remaining_ms(self, now_ms: int) -> int | None:
-        return self.of.own.host.lease_remaining_ms(now_ms - self.of.late_ms)
+        return self.connection.own.host.lease_remaining_ms(now_ms - self.connection.late_ms)
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self.of.own.host, name)
+        return getattr(self.connection.own.host, name)

@@ -118,6 +118,17 @@ class ReminderQueue:
         """Remove all entries."""
         self.entries.clear()
 
+    def suspend_clock_checks(self) -> None:
+        """Set the timer directly to the next reminder, so that a test cluster can skip the time until then."""
+        if self._timer is not None and self._heap:
+            self._timer.cancel()
+            delay_ms = self._heap[0][0] - self._clock.wall_ms()
+            self._timer = asyncio.get_running_loop().call_later(delay_ms / 1000, self._on_timer)
+
+    def resume_clock_checks(self) -> None:
+        """Wake up every `CLOCK_CHECK_MS` again, to notice jumps of the wall clock."""
+        self._arm()
+
     def _arm(self) -> None:
         if self._timer is not None:
             self._timer.cancel()

@@ -1,0 +1,61 @@
+"""What `callboard.testing` may know about a host. It is not part of the public API.
+
+A test cluster asks `Host._internals`, and nothing else that is private, so a host's parts can be rearranged without
+changing it.
+"""
+
+from __future__ import annotations
+
+from callboard.core.hosts.host_events import HeldGrant
+from callboard.host.driver import HostRunner
+from callboard.host.membership import Membership
+from callboard.host.probes import Prober
+from callboard.host.runtime.reminders.queue import ReminderQueue
+from callboard.host.runtime.runtime import Runtime
+
+
+class HostInternals:
+    """Answers a test cluster's questions about a host that has started."""
+
+    def __init__(self, membership: Membership, runtime: Runtime, prober: Prober) -> None:
+        self._membership = membership
+        self._runtime = runtime
+        self._prober = prober
+
+    @property
+    def incarnation(self) -> int:
+        """The number of the host's current membership."""
+        return self._membership.protocol.incarnation
+
+    @property
+    def awaits_readmission(self) -> bool:
+        """Whether the host is still drained for a fault that has ended."""
+        protocol = self._membership.protocol
+        return bool(protocol.drained_for) and not protocol.health.faults
+
+    def count_activations(self) -> int:
+        """Return the number of active actors."""
+        return len(self._runtime.table)
+
+    def serves(self, actor_type: str, slot: int, now_ms: int) -> bool:
+        """Return whether a turn may start in the slot at `now_ms`, a time on the host's clock."""
+        return isinstance(self._membership.protocol.admit(actor_type, slot, now_ms), HeldGrant)
+
+    # -- for skipping idle time (`callboard.testing.idle_time`) --------------------------------------------
+
+    @property
+    def runner(self) -> HostRunner:
+        """The driver of the placement protocol, from which skipped time must be hidden."""
+        return self._membership.runner
+
+    @property
+    def reminder_queue(self) -> ReminderQueue:
+        """The queue whose next reminder ends the skipped time."""
+        return self._runtime.reminders.queue
+
+    def list_periodic_parts(self) -> list[object]:
+        """Return the objects whose timers keep firing in an idle host.
+
+        They renew the lease, poll the store's ownership record and probe the host's health.
+        """
+        return [self.runner.timer, self.runner, self._prober]
