@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from attrs import evolve
 
-from callboard.core.state import slot_assignment, slot_membership, snapshot, store_owners
+from callboard.core.state import handoff, slot_assignment, slot_membership, snapshot, store_owners
 from callboard.core.state.commands import ConfirmClear, RaiseFences, RemoveTombstones
 from callboard.core.state.records import CommandResult, ResultCode
 from callboard.core.state.slot_assignment import Candidate
@@ -232,7 +232,7 @@ def restarted_hosts_keep_old_grants(patched: pytest.MonkeyPatch) -> None:
 def _patch_pending(
     patched: pytest.MonkeyPatch, of: Callable[[SlotTable, int, tuple[int, ...]], tuple[int, ...]]
 ) -> None:
-    original = slot_membership._record_moves
+    original = handoff.record_moves
 
     def moved(
         namespace: HostNamespace, before: SlotTable, after: SlotTable, grants: SlotGrants, fence: int
@@ -245,7 +245,7 @@ def _patch_pending(
         }
         return evolve(found, pending=pending)
 
-    patched.setattr(slot_membership, "_record_moves", moved)
+    patched.setattr(handoff, "record_moves", moved)
 
 
 @bug("OwnerAgreement", "SingleActivation")
@@ -263,13 +263,13 @@ def the_last_owner_is_not_waited_for(patched: pytest.MonkeyPatch) -> None:
 @bug("FenceMonotonic", "OwnerAgreement")
 def moved_slot_keeps_its_token(patched: pytest.MonkeyPatch) -> None:
     """A slot keeps its fencing token when its owner changes."""
-    patched.setattr(slot_membership, "_next_fence", lambda namespace: max(1, namespace.fence))
+    patched.setattr(handoff, "next_fence", lambda namespace: max(1, namespace.fence))
 
 
 @bug("OwnerAgreement", "FenceMonotonic")
 def stale_request_raises_tokens(patched: pytest.MonkeyPatch) -> None:
     """An outdated request to raise fencing tokens is still applied."""
-    original = slot_membership.raise_fences
+    original = handoff.raise_fences
 
     def raise_fences(namespace: HostNamespace, command: RaiseFences) -> tuple[HostNamespace, CommandResult]:
         spans = tuple(
@@ -277,7 +277,7 @@ def stale_request_raises_tokens(patched: pytest.MonkeyPatch) -> None:
         )
         return original(namespace, evolve(command, spans=spans))
 
-    patched.setattr(slot_membership, "raise_fences", raise_fences)
+    patched.setattr(handoff, "raise_fences", raise_fences)
 
 
 @bug("TableMonotonic", "TableAgreement", "SingleActivation")
@@ -301,13 +301,13 @@ def restart_keeps_incarnation(patched: pytest.MonkeyPatch) -> None:
 @bug("LinearizableMembership", "SingleActivation")
 def removal_leaves_no_tombstone(patched: pytest.MonkeyPatch) -> None:
     """A removed host gets no tombstone, so its lease is not waited for."""
-    patched.setattr(slot_membership, "_add_tombstones", lambda namespace, removed, reason: namespace.tombstones)
+    patched.setattr(handoff, "add_tombstones", lambda namespace, removed, reason: namespace.tombstones)
 
 
 @bug("OwnerAgreement", "SingleActivation")
 def confirmations_of_other_versions_count(patched: pytest.MonkeyPatch) -> None:
     """A slot counts as released although it has moved again since the release."""
-    original = slot_membership.confirm_clear
+    original = handoff.confirm_clear
 
     def confirm(namespace: HostNamespace, command: ConfirmClear) -> tuple[HostNamespace, CommandResult]:
         spans = tuple(
@@ -317,13 +317,13 @@ def confirmations_of_other_versions_count(patched: pytest.MonkeyPatch) -> None:
         )
         return original(namespace, evolve(command, spans=spans))
 
-    patched.setattr(slot_membership, "confirm_clear", confirm)
+    patched.setattr(handoff, "confirm_clear", confirm)
 
 
 @bug("OwnerAgreement", "SingleActivation")
 def members_treated_as_tombstones(patched: pytest.MonkeyPatch) -> None:
     """A host counts as gone although it is still a member."""
-    original = slot_membership.remove_tombstones
+    original = handoff.remove_tombstones
 
     def remove_tombstones(namespace: HostNamespace, command: RemoveTombstones) -> tuple[HostNamespace, CommandResult]:
         found, result = original(namespace, command)
@@ -333,7 +333,7 @@ def members_treated_as_tombstones(patched: pytest.MonkeyPatch) -> None:
             grants[kind] = evolve(kept, pending={slot: waits for slot, waits in left.items() if waits})
         return evolve(found, grants=grants), result
 
-    patched.setattr(slot_membership, "remove_tombstones", remove_tombstones)
+    patched.setattr(handoff, "remove_tombstones", remove_tombstones)
 
 
 @bug("ReplicaAgreement")
@@ -346,4 +346,4 @@ def snapshots_omit_pending_releases(patched: pytest.MonkeyPatch) -> None:
 @bug("FenceMonotonic", "OwnerAgreement")
 def fencing_tokens_decrease(patched: pytest.MonkeyPatch) -> None:
     """A slot's fencing token decreases when its owner changes."""
-    patched.setattr(slot_membership, "_next_fence", lambda namespace: (1 << 31) - namespace.version.wire)
+    patched.setattr(handoff, "next_fence", lambda namespace: (1 << 31) - namespace.version.wire)

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from attrs import evolve
 
-from callboard.core.state import membership, sidecar_membership, slot_membership
+from callboard.core.state import handoff, membership, sidecar_membership, slot_membership
 from callboard.core.state.commands import (
     AnnounceService,
     BeginRestore,
@@ -362,7 +362,7 @@ def test_invalid_slot_release_and_fencing_commands_are_rejected(monkeypatch: pyt
     span = SlotSpan("T", 0, 1, 1)
     log.assert_rejected(ConfirmClear("shop", (evolve(span, actor_type="U"),)), ResultCode.INVALID, "no actor type U")
     log.assert_rejected(RaiseFences("shop", (FenceSpan("U", 0, 1, 1, 1),)), ResultCode.INVALID, "no actor type U")
-    monkeypatch.setattr(slot_membership, "SPANS_MAX", 2)
+    monkeypatch.setattr(handoff, "SPANS_MAX", 2)
     log.assert_rejected(ConfirmClear("shop", (span,) * 3), ResultCode.INVALID, "3 spans; the limit is 2")
     assert log.add(ConfirmClear("shop", (span,) * 2)).succeeded
     log.add(CreateHostNamespace("soft", Policy.EVENTUAL, 4))
