@@ -1,4 +1,8 @@
-"""Checks stored effects: `FenceMonotonic`, `SeenIsStored` and `DefiniteOrUnknown`."""
+"""Checks stored effects: `FenceMonotonic`, `SeenIsStored` and `DefiniteOrUnknown` (see spec/README.md).
+
+A checker runs after the faults, on a `History`: the operations of all callers, and the notes that hosts and the store
+wrote meanwhile.
+"""
 
 from __future__ import annotations
 
@@ -17,27 +21,36 @@ STORE_TIMES_NS = 100_000_000
 
 
 def check_fences(history: History) -> CheckResult:
-    """Return whether the store rejected exactly the accesses with stale fencing tokens.
+    """Check `FenceMonotonic`: the store rejected exactly the accesses with stale fencing tokens.
 
-    A completed turn also makes lower tokens stale, because the actor's state was loaded with its token.
+    The evidence is the store's log of accesses, in the store's own order, so it does not depend on what a paused host
+    believes. A token is stale once the store has accepted a higher one for the actor, or a turn under a higher one has
+    ended.
+
+    Returns:
+        Invalid for the first access that the store should have rejected, or should have accepted.
     """
     ended = _turns_by_end(history)
-    accepted: dict[str, int] = {}
+    highest_accepted: dict[str, int] = {}
     stats = {"accesses": 0, "refused": 0}
     for note in history.iter_notes(STORE):
-        actor, fence = note.fields["actor"], note.fields["fence"]
-        newest = accepted.get(actor, 0)
+        actor = note.fields["actor"]
+        fence = note.fields["fence"]
+        newest = highest_accepted.get(actor, 0)
         stats["accesses"] += 1
         if note.fields["accepted"]:
-            since = _newest_turn(ended.get(actor, []), _earliest_ns(history, note.at_ns) - STORE_TIMES_NS)
-            if fence < max(newest, since):
-                after = f"one under {newest}" if fence < newest else f"a turn under {since} had ended"
+            # The log alone would miss a store that does not record the tokens of loads. A turn that has ended proves
+            # that its host loaded the state with its token.
+            before_ns = _earliest_ns(history, note.at_ns) - STORE_TIMES_NS
+            newest_of_turns = _newest_turn(ended.get(actor, []), before_ns)
+            if fence < max(newest, newest_of_turns):
+                after = f"one under {newest}" if fence < newest else f"a turn under {newest_of_turns} had ended"
                 text = f"{_describe_access(note)} was accepted after {after}"
                 return CheckResult("fence_monotonic", Verdict.INVALID, (text,), stats)
-            accepted[actor] = fence
+            highest_accepted[actor] = fence
         else:
             stats["refused"] += 1
-            if fence >= newest:
+            if fence >= newest:  # otherwise a store that rejects everything would pass
                 text = f"{_describe_access(note)} was rejected although none above {newest} was accepted"
                 return CheckResult("fence_monotonic", Verdict.INVALID, (text,), stats)
     return pass_if_exercised("fence_monotonic", "accesses", stats, "no accesses at the store")
@@ -79,13 +92,14 @@ def check_saves(history: History) -> CheckResult:
     """Check that the store logged a separate save for each acknowledged append, before the reply."""
     saves = (note for note in history.iter_notes(STORE) if note.fields.get("appended") is not None)
     saved_ns = {note.fields["appended"]: note.at_ns for note in saves}
-    appends = [each for each in history.operations if each.function == "append" and each.outcome is Outcome.OK]
+    appends = [call for call in history.operations if call.function == "append" and call.outcome is Outcome.OK]
     problems = []
-    for each in appends:
-        at_ns, answered_ns = saved_ns.get(each.argument), each.returned_ns or 0
+    for call in appends:
+        at_ns = saved_ns.get(call.argument)
+        answered_ns = call.returned_ns or 0
         if at_ns is None or _earliest_ns(history, at_ns) > answered_ns + STORE_TIMES_NS:
             saved = "has no save" if at_ns is None else f"was saved only at {at_ns / 1e6:.3f} ms"
-            problems.append(f"value {each.argument} of {each.key}, acknowledged at {answered_ns / 1e6:.3f} ms, {saved}")
+            problems.append(f"value {call.argument} of {call.key}, acknowledged at {answered_ns / 1e6:.3f} ms, {saved}")
     stats = {"acknowledged": len(appends), "unsaved": len(problems)}
     if problems:
         return CheckResult("saves", Verdict.INVALID, tuple(problems[:20]), stats)

@@ -3,6 +3,10 @@
 Scenarios cover what virtual time cannot: paused processes, power loss, full disks, port reuse and clock drift. The rest
 are in tests/simulation. A control has a seeded bug, or a fault outside callboard's assumptions, which one of the named
 checkers must detect.
+
+A `Schedule` starts with its name, its seed, its duration in seconds and its faults. The cluster has three replicas and
+the hosts h1 to h3, with a lease of 2.5 s, unless the schedule says otherwise. Callers use actors throughout, and all
+checkers then judge the history. `make faults ONLY=NAME` runs one scenario.
 """
 
 from __future__ import annotations
@@ -17,7 +21,7 @@ from harness.faults.web_servers import SERVERS
 
 
 def on(lane: str, kind: str, target: str, at_s: float, duration_s: float, **parameters: int | str) -> FaultSpec:
-    """Build a `FaultSpec`."""
+    """Build a fault that hits `target` at `at_s` and heals `duration_s` later. Faults of one lane run in sequence."""
     return FaultSpec(kind, at_s, duration_s, lane, target, parameters)
 
 
@@ -154,6 +158,10 @@ SCENARIOS = (
         tuple(on("hosts", "kill", "all", at_s, 1) for at_s in (1, 8, 14)),
         "Orleans #5536: all hosts start concurrently and receive calls immediately",
     ),
+    # The case that fencing tokens exist for. A pause at a random moment would rarely fall between a lease check and its
+    # write, so `pause` (nemesis/process.py) locks the store until writes are waiting, and only then sends SIGSTOP. Each
+    # pause outlasts the lease, so other hosts take over. After SIGCONT, the waiting writes arrive with stale tokens.
+    # The summary counts those that the store rejected. `writes_ignore_fencing_token` shows that the check can fail.
     Schedule(
         "posthog-76169-two-zombies",
         19,
@@ -392,6 +400,7 @@ CONTROLS = (
         ),
         long_turns=0.7,
     ),
+    # Like the scenario with two zombies, but the store lets their late writes through.
     control("stores_compare_only_versions", ("fence_monotonic",), 10, on("hosts", "pause", "h1,h2", 1, 8)),
     control("writes_ignore_fencing_token", ("fence_monotonic",), 10, on("hosts", "pause", "h1,h2", 1, 8)),
     Schedule(

@@ -1,7 +1,22 @@
-"""Lease arithmetic: how long hosts may serve and how long leaders wait (see Leases in tla/).
+"""Lease arithmetic: how long a host may serve, and why it has stopped before its successor starts.
 
-Times are milliseconds on the local monotonic clock. For the leader's wait on a silent host's last lease, see
-`HandoffSettings.wait_ms`.
+The leader cannot tell a crashed host from a paused or partitioned one, and cannot ask any of them to stop. So a host
+may serve only while it has a *lease*, and each side measures that lease on its own clock (tla/leases/Leases.tla):
+
+    host     sends a renewal |------------ lease: 6 s ------------| stops serving
+    leader             replies |------------- wait: 6.1 s -------------| may grant the host's slots to another
+
+The host counts from when it *sent* the renewal (`compute_deadlines`), and the leader from its reply, which is later
+(`Liveness.compute_lease_expiry_ms`). The wait is longer than the lease by the most that two clocks can drift apart
+(`HandoffSettings.wait_ms`). It therefore ends last, however long the messages took. The clocks need not show the same
+time, but their rates must be within 1% of real time, even while a process is paused.
+
+A paused host runs no timers. So before each store access and each reply, a host compares its clock with the deadline
+(`HostProtocol.passes_lease_check`). One gap remains: it can pause after that check and before its write arrives. No
+lease can prevent this. The store closes the gap with fencing tokens (host/stores/base.py).
+
+Times are milliseconds on the local monotonic clock. The functions after `compute_deadlines` derive intervals and
+timeouts from the lease. They affect how soon the cluster recovers, but not its safety.
 """
 
 from __future__ import annotations
@@ -55,9 +70,13 @@ def compute_deadlines(policy: Policy, settings: HandoffSettings, base_ms: int | 
         return UNLIMITED
     if base_ms is None:
         return NO_LEASE
-    expiry_ms = base_ms + (settings.lease_ms if policy is Policy.EXCLUSIVE else settings.max_isolation_ms)
-    cancel_ms = expiry_ms - settings.margin_ms
-    return Deadlines(cancel_ms - settings.drain_ms, cancel_ms, expiry_ms)
+    duration_ms = settings.lease_ms if policy is Policy.EXCLUSIVE else settings.max_isolation_ms
+    serve_until_ms = base_ms + duration_ms
+    # The host winds down in stages, so that a turn (one method call) can normally finish, or at least clean up after
+    # its cancellation, while it may still write.
+    cancel_at_ms = serve_until_ms - settings.margin_ms
+    admit_until_ms = cancel_at_ms - settings.drain_ms
+    return Deadlines(admit_until_ms, cancel_at_ms, serve_until_ms)
 
 
 def renew_every_ms(policy: Policy, settings: HandoffSettings) -> int:
@@ -125,6 +144,7 @@ def overdue_after_ms(settings: HandoffSettings) -> int:
     This is the drain time, the margin and one lease (in case the host was frozen), scaled for worst-case clock drift,
     plus two ticks for the renewal to arrive.
     """
-    fast, slow = PARTS_PER_MILLION + settings.rate_error_ppm, PARTS_PER_MILLION - settings.rate_error_ppm
+    fast = PARTS_PER_MILLION + settings.rate_error_ppm
+    slow = PARTS_PER_MILLION - settings.rate_error_ppm
     longest_ms = settings.drain_ms + settings.margin_ms + settings.lease_ms + 1
     return -(-longest_ms * fast // slow) + 2 * settings.tick_ms + 1
