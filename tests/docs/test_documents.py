@@ -100,18 +100,17 @@ def test_mentioned_make_targets_exist() -> None:
     assert {each: path for each, path in named.items() if find_dangling(f"`{each}`", REPOSITORY)} == {}
 
 
-@pytest.mark.parametrize("document", ["README.md", "spec/guide/model-checking.md"])
-def test_quoted_model_verdicts_are_current(document: str) -> None:
-    text, suite = " ".join((REPOSITORY / document).read_text().split()), load_suite(REPOSITORY / "tla")
-    for model in map(
-        suite.config, ("MCFailover", "LIVEExclusiveHandoff", "Placement", "MCTwoMoves", "MCDeposedLeader")
-    ):
+def test_quoted_model_verdicts_are_current() -> None:
+    text = " ".join((REPOSITORY / "spec/guide/model-checking.md").read_text().split())
+    suite = load_suite(REPOSITORY / "tla")
+    names = ("MCFailover", "LIVEExclusiveHandoff", "Placement", "MCTwoMoves", "MCDeposedLeader")
+    for model in map(suite.config, names):
         assert f"{model.bounds} {model.distinct} states: tla/check {model.name}" in text
 
 
-def test_the_output_in_the_readme_is_current() -> None:
-    readme = (REPOSITORY / "README.md").read_text()
-    assert re.findall(r"^  valid +(\w+): (.*)", readme, re.MULTILINE) == [(name, MEANING[name]) for name in HEADLINE]
+def test_quoted_fault_verdicts_are_current() -> None:
+    page = (REPOSITORY / "spec/guide/fault-injection.md").read_text()
+    assert re.findall(r"^  valid +(\w+): (.*)", page, re.MULTILINE) == [(name, MEANING[name]) for name in HEADLINE]
 
 
 def read_rows(document: str, headings: str) -> list[list[str]]:
@@ -131,6 +130,30 @@ def names_tests(cell: str) -> bool:
         )
         for file, name in named
     )
+
+
+def count_code_lines(link: str) -> int:
+    """Return the lines of Python and TLA+ in a file, a directory, or the directory that a README describes."""
+    target = REPOSITORY / link.removesuffix("README.md")
+    files = [path for path in (target, *target.rglob("*")) if path.suffix in {".py", ".tla"}]
+    return sum(path.read_text(encoding="utf-8").count("\n") for path in files)
+
+
+@pytest.mark.parametrize("headings", ["File | Lines | What it shows", "Directory | Lines | Contents"])
+def test_the_sizes_in_the_readme_are_about_right(headings: str) -> None:
+    rows = read_rows("README.md", headings)
+    assert rows
+    for links, lines, _ in rows:
+        counted = sum(map(count_code_lines, LINK.findall(links)))
+        assert int(lines.replace(",", "")) == pytest.approx(counted, rel=0.15), links
+
+
+def test_the_reading_order_names_what_its_files_contain() -> None:
+    for link, _, description in read_rows("README.md", "File | Lines | What it shows"):
+        text = (REPOSITORY / LINK.findall(link)[0]).read_text(encoding="utf-8")
+        names = [name for name in CODE.findall(description) if not name.startswith("make ")]
+        assert names, link
+        assert [name for name in names if name not in text] == [], link
 
 
 def test_each_documented_limit_names_its_tests() -> None:
