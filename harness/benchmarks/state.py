@@ -22,7 +22,7 @@ from callboard.testing import ActorTestCluster, run
 from harness.tools.documents import make_terminal_table
 
 TURNS = 15
-Said = TypeVar("Said")
+Entry = TypeVar("Entry")
 
 
 @dataclass
@@ -40,26 +40,26 @@ class StructMessage(msgspec.Struct):
     text: str
 
 
-class Room(Actor, Generic[Said]):
+class Room(Actor, Generic[Entry]):
     """A chat room. A subclass names the class of its messages."""
 
-    said: list[Said] = persistent(list[Said])
-    make: Callable[..., Said]
+    messages: list[Entry] = persistent(list[Entry])
+    make: Callable[..., Entry]
 
     @method
     async def add(self, count: int) -> None:
         """Append `count` messages."""
-        self.said.extend(self.make(who="ann", text="x" * 40) for _ in range(count))
+        self.messages.extend(self.make(who="ann", text="x" * 40) for _ in range(count))
 
     @method
-    async def last(self) -> Said:
+    async def last(self) -> Entry:
         """Return the last message."""
-        return self.said[-1]
+        return self.messages[-1]
 
     @method
     async def edit(self) -> None:
         """Change a message in the middle."""
-        self.said[len(self.said) // 2] = self.make(who="ann", text=str(time.monotonic()))
+        self.messages[len(self.messages) // 2] = self.make(who="ann", text=str(time.monotonic()))
 
 
 async def measure_min_ms(work: Callable[[], Awaitable[object]]) -> str:

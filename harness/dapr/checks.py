@@ -61,8 +61,8 @@ class OrderChecker:
         starts = order.operation == "lock"
         fits = order.version >= seen.version if starts else order.version == seen.version
         if before != seen.operation or not fits:
-            told = f"{order.operation} {order.version} after {seen.operation} {seen.version}"
-            self._report_violation("BarrierOrder", spec, told)
+            description = f"{order.operation} {order.version} after {seen.operation} {seen.version}"
+            self._report_violation("BarrierOrder", spec, description)
 
     def _check_table_agreement(self, spec: SidecarSpec, version: int, digest: str) -> None:
         known = self._digests.setdefault((spec.namespace, version), digest)

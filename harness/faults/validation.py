@@ -89,10 +89,10 @@ def _check_target(schedule: Schedule, fault: FaultSpec) -> None:
     hits: str = nemesis.hits
     if hits == "processes":
         if (
-            meant := get_close_matches(fault.lane.lower(), ("replicas", "etcd"), cutoff=0.75)
-        ) and fault.lane not in meant:
-            raise ValueError(f"this fault would hit hosts; did you mean {meant[0]!r}?")
-        hits = fault.lane if meant else "hosts"
+            similar_lanes := get_close_matches(fault.lane.lower(), ("replicas", "etcd"), cutoff=0.75)
+        ) and fault.lane not in similar_lanes:
+            raise ValueError(f"this fault would hit hosts; did you mean {similar_lanes[0]!r}?")
+        hits = fault.lane if similar_lanes else "hosts"
         hint = " (in lanes other than 'replicas' and 'etcd' this fault hits hosts)"
     hosts, replicas = schedule.host_names, [f"replica-{number}" for number in range(1, schedule.replicas + 1)]
     some = ["one"] if nemesis.single else ["one", "majority", "all"]

@@ -93,8 +93,8 @@ def _run_one(plan: Plan, *, log: bool, shrinks: bool) -> Result:
 
 def _describe(result: Result) -> str:
     passed = "no violation was found, but linearizability is undecided" if result.undecided else "every property held"
-    said = f"{result.violated}: {result.text}" if result.violated else passed
-    return f"seed {result.seed}: {said}\n{result.simulated_s:.1f} s simulated, digest {result.digest}"
+    verdict = f"{result.violated}: {result.text}" if result.violated else passed
+    return f"seed {result.seed}: {verdict}\n{result.simulated_s:.1f} s simulated, digest {result.digest}"
 
 
 def _run_campaign(seeds: range, jobs: int, bug: str, *, embedded: bool) -> Totals:

@@ -90,8 +90,8 @@ class _Projection(Projection):
 
     def _require_newest_leader(self, record: Record) -> Record:
         """Return the record, or raise NotProjectableError if it is a message from a deposed leader."""
-        says = record["event"] in {"SendTable", "SendReply", "RejectGone"}
-        if says and record["epoch"] < self.epoch:
+        is_from_leader = record["event"] in {"SendTable", "SendReply", "RejectGone"}
+        if is_from_leader and record["epoch"] < self.epoch:
             raise NotProjectableError("a deposed leader sends a message")
         return record
 

@@ -105,14 +105,14 @@ async def test_mutual_calls_do_not_deadlock() -> None:
 
 
 class Room(Actor):
-    said = persistent(list[str])
+    messages = persistent(list[str])
 
     async def on_activate(self) -> None:
         self.news = asyncio.Condition()
 
     @method
     async def say(self, text: str) -> None:
-        self.said.append(text)
+        self.messages.append(text)
         async with self.news:
             self.news.notify_all()
 
@@ -120,9 +120,9 @@ class Room(Actor):
     async def follow(self, known: int) -> AsyncIterator[str]:
         while True:
             async with self.news:
-                while len(self.said) <= known:
+                while len(self.messages) <= known:
                     await self.news.wait()
-            yield self.said[known]
+            yield self.messages[known]
             known += 1
 
 

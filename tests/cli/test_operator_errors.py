@@ -270,10 +270,10 @@ async def test_unusable_output_does_not_make_an_effect_look_rejected(line: str, 
     Tally.calls = 0
     async with run_replica() as replica, make_host(replica, "h", Tally, store=MemoryStore()):
         process = await start_command(replica, line)
-        _, said = await process.communicate()
+        _, stderr = await process.communicate()
         assert Tally.calls == 1 or "shop" in replica.state.host_namespaces
-    assert process.returncode == code, said
-    assert b"Traceback" not in said
+    assert process.returncode == code, stderr
+    assert b"Traceback" not in stderr
 
 
 @pytest.mark.slow
@@ -284,9 +284,9 @@ async def test_interrupt_does_not_make_an_effect_look_rejected(line: str) -> Non
         process = await start_command(replica, line)
         await until(lambda: bool(Tally.calls or replica.state.host_namespaces["default"].marks), "it has an effect")
         process.send_signal(signal.SIGINT)
-        _, said = await process.communicate()
-    assert process.returncode == 3, said
-    assert b"may have had an effect" in said
+        _, stderr = await process.communicate()
+    assert process.returncode == 3, stderr
+    assert b"may have had an effect" in stderr
 
 
 @pytest.mark.slow
@@ -294,8 +294,8 @@ async def test_interrupt_does_not_make_an_effect_look_rejected(line: str) -> Non
 async def test_a_backup_to_unusable_output_is_not_recorded(redirection: str, code: int) -> None:
     async with run_replica() as replica, make_host(replica, "h", Tally, store=MemoryStore()):
         process = await start_command(replica, f"backup - {redirection}")
-        _, said = await process.communicate()
-        assert (process.returncode, replica.state.last_backup_ms) == (code, 0), said
+        _, stderr = await process.communicate()
+        assert (process.returncode, replica.state.last_backup_ms) == (code, 0), stderr
 
 
 ALL_CORDONED = "All hosts of Cart, Lamp in namespace carts are cordoned or draining (h1, h2): they keep their actors"

@@ -243,10 +243,10 @@ class Rehearsal(LoadTest):
         return result.stdout + result.stderr
 
     async def _expect_doctor_finding(self, text: str) -> None:
-        async def said() -> bool:
+        async def is_reported() -> bool:
             return text in " ".join((await run_command("doctor", self.addresses)).stdout.split())
 
-        await wait_until(said, what=f"callboard doctor says {text!r}")
+        await wait_until(is_reported, what=f"callboard doctor says {text!r}")
 
     async def _mark(self) -> None:
         """Make a change that is stored only on the replicas."""

@@ -32,8 +32,8 @@ def render_section(name: str, title: str, about: str, body: str) -> str:
     """Render a section, or nothing if `body` is empty."""
     if not body:
         return ""
-    said = f'<p class="soft">{about}</p>' if about else ""
-    return f'<section id="{name}"><h2>{escape(title)}</h2>{said}{body}</section>'
+    introduction = f'<p class="soft">{about}</p>' if about else ""
+    return f'<section id="{name}"><h2>{escape(title)}</h2>{introduction}{body}</section>'
 
 
 def render_navigation(sections: Iterable[tuple[str, str, str]]) -> str:

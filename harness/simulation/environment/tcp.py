@@ -174,10 +174,10 @@ class _End(asyncio.Transport):
         self.line.close(self.other.on_lost, ConnectionResetError(RESET))
         self.other.line.drop()
 
-    def _close(self, error: OSError | None, told: OSError | None = None) -> None:
+    def _close(self, error: OSError | None, peer_error: OSError | None = None) -> None:
         self._closed = True
         del self._tcp.ends[self]
-        self.line.close(self.other.on_lost, told)
+        self.line.close(self.other.on_lost, peer_error)
         if self._protocol is not None:
             self._loop.call_soon(self._protocol.connection_lost, error)
         elif self.answered is not None and not self.answered.done():

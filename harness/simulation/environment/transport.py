@@ -152,7 +152,7 @@ class _Stream:
     transport: PerturbedTransport
     call: Any
     method: str = ""
-    _said: set[str] = field(init=False, factory=set)
+    _sent_kinds: set[str] = field(init=False, factory=set)
     """The kinds of messages that a host has sent in its stream to a replica."""
 
     def __getattr__(self, name: str) -> Any:
@@ -176,7 +176,7 @@ class _Stream:
         if kind == "renewal" and message.renewal.base_number:
             return
         if kind == "hello" and message.hello.host.leaving:  # a host announces by another hello that it leaves
-            kind, self._said = "hello of a host that leaves", self._said - {"renewal"}
-        if kind in self._said or kind == "table_request":
+            kind, self._sent_kinds = "hello of a host that leaves", self._sent_kinds - {"renewal"}
+        if kind in self._sent_kinds or kind == "table_request":
             self.transport.retries.record_waste(Waste.SAID_AGAIN, f"{self.transport.node}: {kind}")
-        self._said.add(kind)
+        self._sent_kinds.add(kind)

@@ -51,7 +51,7 @@ async def impersonate(channel: Channel, victim: Victim, name: str) -> str:
     renewal = host_pb2.Renewal(
         number=HIGH, incarnation=victim.incarnation, connection=HIGH, version=victim.version, leaving=True
     )
-    said = (
+    forged = (
         host_pb2.HostMessage(renewal=renewal),
         host_pb2.HostMessage(table_request=host_pb2.TableRequest(incarnation=victim.incarnation)),
         host_pb2.HostMessage(deregistration=host_pb2.Deregistration(incarnation=victim.incarnation)),
@@ -61,7 +61,7 @@ async def impersonate(channel: Channel, victim: Victim, name: str) -> str:
         await call.write(host_pb2.HostMessage(hello=hello).SerializeToString())
         await call.read()
         try:
-            for message in said:
+            for message in forged:
                 await call.write(message.SerializeToString())
             while await call.read() is not None:
                 pass

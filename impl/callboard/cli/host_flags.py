@@ -29,9 +29,11 @@ def make_time_flags(defaults: HandoffSettings | None = None) -> Decorator:
         field = f"{name.replace('-', '_')}_ms"
         default = 0 if defaults is None else format_duration_ms(getattr(defaults, field))
         shown = defaults is not None
-        said = f"{text} Only for new namespaces." if shown else text
+        help_text = f"{text} Only for new namespaces." if shown else text
         flags.append(
-            click.option(f"--{name}", field, type=DurationMs("1ms"), default=default, show_default=shown, help=said)
+            click.option(
+                f"--{name}", field, type=DurationMs("1ms"), default=default, show_default=shown, help=help_text
+            )
         )
     return stack_decorators(*flags)
 

@@ -239,7 +239,7 @@ async def test_a_change_after_delete_fails_the_turn() -> None:
 
 async def test_interleaving_call_after_delete_gets_new_actor() -> None:
     class Room(Actor):
-        said = persistent(list[str])
+        posts = persistent(list[str])
 
         @method
         async def close(self) -> None:
@@ -251,8 +251,8 @@ async def test_interleaving_call_after_delete_gets_new_actor() -> None:
 
         @method(interleave=True)
         async def say(self, word: str) -> list[str]:
-            self.said.append(word)
-            return self.said
+            self.posts.append(word)
+            return self.posts
 
     async with ActorTestCluster(actors=[Room]) as cluster:
         room = cluster.client.actor(Room, "a")
@@ -640,25 +640,25 @@ async def test_unknown_fields_are_kept_unless_validator_reads_them(kind: Any) ->
 
 
 class Chat(Actor):
-    said = persistent(list[str])
+    posts = persistent(list[str])
 
     @method
     async def reply(self) -> AsyncIterator[str]:
         try:
-            self.said.append("a")
+            self.posts.append("a")
             yield "a"
             await asyncio.Event().wait()
         except asyncio.CancelledError:
-            self.said.append("stopped")
+            self.posts.append("stopped")
 
     @method
     async def say(self) -> None:
-        self.said.append("b")
+        self.posts.append("b")
 
     @method
     async def get(self) -> list[str]:
         await self.context.load_bytes()
-        return self.said
+        return self.posts
 
 
 async def test_stream_that_catches_cancellation_frees_actor() -> None:

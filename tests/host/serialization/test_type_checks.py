@@ -388,16 +388,16 @@ async def test_generic_actors_check_arguments_and_state() -> None:
 
 
 class Room(BaseModel):
-    said: list[Pair[Any]] = []
+    posts: list[Pair[Any]] = []
     by_user: dict[str, list[Any]] = {}
     owners: list[int] | None = pydantic.Field(default=[1], min_length=1)
 
 
 CHANGES: dict[str, Callable[[Room, Any], Any]] = {
-    "append": lambda room, new: room.said.append(Pair(new)),
-    "insert": lambda room, new: room.said.insert(0, Pair(new)),
-    "shift": lambda room, new: setattr(room, "said", [*room.said[1:], Pair(new)]),
-    "edit": lambda room, new: setattr(room.said[50], "first", new),
+    "append": lambda room, new: room.posts.append(Pair(new)),
+    "insert": lambda room, new: room.posts.insert(0, Pair(new)),
+    "shift": lambda room, new: setattr(room, "posts", [*room.posts[1:], Pair(new)]),
+    "edit": lambda room, new: setattr(room.posts[50], "first", new),
     "add a key": lambda room, new: room.by_user.update(new=[new]),
     "append under a key": lambda room, new: room.by_user["7"].append(new),
 }
@@ -453,7 +453,7 @@ def test_save_checks_only_changed_parts(change: str, monkeypatch: pytest.MonkeyP
 
     def save(new: Any) -> None:
         texts = [str(number) for number in range(1000)]
-        room = Room(said=list(map(Pair, texts)), by_user={str(user): texts[user:][:100] for user in range(10)})
+        room = Room(posts=list(map(Pair, texts)), by_user={str(user): texts[user:][:100] for user in range(10)})
         former = declared.encode(room)
         CHANGES[change](room, new)
         declared.check(room, declared.encode(room), former)

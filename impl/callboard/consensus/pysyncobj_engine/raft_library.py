@@ -243,8 +243,8 @@ class LibraryRaft(library.SyncObj):  # type: ignore[misc]
 
     def advance_last_contact(self, at: float) -> None:
         """Advance every follower's last response time to at least `at`."""
-        for node, heard in self._SyncObj__lastResponseTime.items():
-            self._SyncObj__lastResponseTime[node] = max(heard, at)
+        for node, responded_at in self._SyncObj__lastResponseTime.items():
+            self._SyncObj__lastResponseTime[node] = max(responded_at, at)
 
     def restart_transmission(self, node: ReplicaNode) -> None:
         """Send immediately after a follower's position was reset, restarting any snapshot transfer."""

@@ -25,8 +25,8 @@ def to_leader_step(effect: LeaderEffect) -> Step | None:
     """Return the specification step that corresponds to a leader effect, or None."""
     match effect:
         case SendReply(_, reply):
-            told = {"incarnation": reply.incarnation, "number": reply.number, "version": reply.version}
-            return "SendReply", {**told, "grants": held_fields(reply.grants)}
+            reply_fields = {"incarnation": reply.incarnation, "number": reply.number, "version": reply.version}
+            return "SendReply", {**reply_fields, "grants": held_fields(reply.grants)}
         case SendGrants(_, grants) if grants.grants:
             return "SendGrants", {"incarnation": grants.incarnation, "grants": held_fields(grants.grants)}
         case RequestQuorumCheck(check_id, renewals):

@@ -48,8 +48,8 @@ def log_and_count(name: str, before: HostNamespace, after: HostNamespace, metric
         departures = after.history[host].departures if host in after.history else ()
         cause = next((each.cause for each in departures if each.incarnation == number), Cause.REMOVED)
         metrics.removals.labels(name, cause.value).inc()
-        say = log.warning if cause in LOSSES else log.info
-        say("a host is no longer a member", namespace=name, host=host, incarnation=number, reason=REASONS[cause])
+        write_log = log.warning if cause in LOSSES else log.info
+        write_log("a host is no longer a member", namespace=name, host=host, incarnation=number, reason=REASONS[cause])
     for number in sorted(present.keys() - earlier.keys()):
         metrics.joins.labels(name).inc()
         record = present[number].host
