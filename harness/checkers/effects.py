@@ -15,7 +15,7 @@ from harness.checkers.history import History, Note, Operation, Outcome
 from harness.checkers.verdict import CheckResult, Verdict, pass_if_exercised
 
 STORE = "store"
-"""Note of one write at a store, in the order of the store: actor, fence, accepted (true or false), host."""
+"""Note of one load or write at a store, in the store's order: actor, fence, accepted (true or false), host."""
 STORE_TIMES_NS = 100_000_000
 """Tolerance for store timestamps, which are only accurate to a few milliseconds."""
 
@@ -60,7 +60,7 @@ def _describe_access(note: Note) -> str:
     """Describe an access to the store. The store's log does not name the host of a load."""
     fields = note.fields
     by = f" by {fields['host']}/{fields['incarnation']}" if fields.get("host") else ""
-    return f"actor {fields['actor']}: a write{by} under fence {fields['fence']} at {note.at_ns / 1e6:.3f} ms"
+    return f"actor {fields['actor']}: an access{by} under fence {fields['fence']} at {note.at_ns / 1e6:.3f} ms"
 
 
 def _earliest_ns(history: History, at_ns: int) -> int:

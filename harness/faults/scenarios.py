@@ -164,10 +164,13 @@ SCENARIOS = (
     # The summary counts those that the store rejected. `writes_ignore_fencing_token` shows that the check can fail.
     Schedule(
         "posthog-76169-two-zombies",
-        19,
-        33,
-        tuple(on("hosts", "pause", hosts, at_s, 8) for hosts, at_s in (("h1,h2", 1), ("h2,h3", 12), ("all", 23))),
-        "PostHog #76169: several paused hosts resume after their leases have expired",
+        seed=19,
+        duration_s=33,
+        faults=tuple(
+            on("hosts", "pause", hosts, at_s, duration_s=8)
+            for hosts, at_s in (("h1,h2", 1), ("h2,h3", 12), ("all", 23))
+        ),
+        about="PostHog #76169: several paused hosts resume after their leases have expired",
     ),
     Schedule(
         "slots-swapped-during-faults",

@@ -4,12 +4,15 @@ The leader cannot tell a crashed host from a paused or partitioned one, and cann
 may serve only while it has a *lease*, and each side measures that lease on its own clock (tla/leases/Leases.tla):
 
     host     sends a renewal |------------ lease: 6 s ------------| stops serving
-    leader             replies |------------- wait: 6.1 s -------------| may grant the host's slots to another
+    leader             replies |------------- wait: 6.12 s ------------| may grant the host's slots to another
 
 The host counts from when it *sent* the renewal (`compute_deadlines`), and the leader from its reply, which is later
 (`Liveness.compute_lease_expiry_ms`). The wait is longer than the lease by the most that two clocks can drift apart
 (`HandoffSettings.wait_ms`). It therefore ends last, however long the messages took. The clocks need not show the same
 time, but their rates must be within 1% of real time, even while a process is paused.
+
+A new leader does not know when its predecessor last replied, so it counts the whole wait from its own start. The
+predecessor cannot renew a lease beyond that: it replies only after a quorum has confirmed that it still leads.
 
 A paused host runs no timers. So before each store access and each reply, a host compares its clock with the deadline
 (`HostProtocol.passes_lease_check`). One gap remains: it can pause after that check and before its write arrives. No
