@@ -296,6 +296,7 @@ async def test_old_backup_alert_survives_restarts() -> None:
         assert ("CallboardBackupOld" in find_lasting_alerts(aged, minutes=121)) is fires
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stays", ["h1", "h2"])
 async def test_unowned_slots_are_reported_if_last_host_is_cordoned(stays: str) -> None:
     async with run_replica() as replica, AsyncExitStack() as staying, AsyncExitStack() as leaving:
@@ -317,6 +318,7 @@ async def test_unowned_slots_are_reported_if_last_host_is_cordoned(stays: str) -
 @pytest.mark.parametrize("compacts", [True, False])
 async def test_denied_compaction_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, compacts: bool) -> None:
     monkeypatch.setattr(etcd_engine, "ETCD_POLL_S", 0.05)
+    monkeypatch.setattr(etcd_engine, "COMPACTION_RECHECK_S", 0.05)
     (password := tmp_path / "password").write_text("secret")
     with EtcdCluster(tmp_path / "etcd") as etcd:
         etcd.add_user("keeper", "secret", prefix="/callboard/", root_password="secret")

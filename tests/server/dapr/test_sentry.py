@@ -15,8 +15,9 @@ from attrs import evolve
 from callboard.protos.generated.console_pb2 import Question
 from callboard.server.dapr import sentry
 from callboard.server.dapr.generated.sentry_pb2 import SignCertificateRequest
-from callboard.server.dapr.sentry import SentryError, SentryIdentity, SentrySettings
+from callboard.server.dapr.sentry import SentryError, SentryIdentity
 from callboard.server.health import inspect_certificates
+from callboard.server.settings import SentrySettings
 from callboard.transport import ServerCall, Service, StatusError
 from callboard.transport.grpc_transport import GrpcTransport
 from callboard.transport.identity import ReplicaIdentity
@@ -51,6 +52,7 @@ async def test_a_replica_is_certified_as_the_placement_service(tmp_path: Path) -
     assert asked.token_validator == SignCertificateRequest.TokenValidator.KUBERNETES
 
 
+@pytest.mark.slow
 async def test_a_certificate_is_renewed_before_it_expires(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sentry, "RETRY_S", 0.01)
     monkeypatch.setattr(sentry, "RENEWED_AFTER", 0.0)
@@ -86,6 +88,7 @@ async def test_deleted_certificate_is_replaced(tmp_path: Path, monkeypatch: pyte
         await identity.close()
 
 
+@pytest.mark.slow
 async def test_renewals_reread_token_and_anchors(tmp_path: Path) -> None:
     service = Sentry(CertificateAuthority())
     async with run_sentry(tmp_path, service) as settings:
@@ -213,6 +216,7 @@ async def test_a_sidecar_cannot_impersonate_a_replica(part: str, other: str, tmp
     assert not await asyncio.to_thread(Path(address.removeprefix("unix:")).exists)
 
 
+@pytest.mark.slow
 async def test_sentry_certificate_grants_no_operator_access(tmp_path: Path) -> None:
     """A certificate from Dapr's Sentry must be valid for a replica, but must not authorize admin commands."""
     # The memory engine has no links between replicas, and the certificate must be valid nevertheless.

@@ -93,6 +93,7 @@ CHANGES: dict[str, Callable[[Booking], Any]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("source", ["turn", "task", "child of a finished task", "empty context"])
 @pytest.mark.parametrize("change", CHANGES)
 async def test_a_failed_turn_changes_nothing(cluster: ActorTestCluster, change: str, source: str) -> None:
@@ -120,6 +121,7 @@ async def test_a_failed_turn_changes_nothing(cluster: ActorTestCluster, change: 
     assert await read(cluster) == ["tick", "expire"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["cancelled", "raises", "returns", "plain executor", "held reference"])
 async def test_a_thread_cannot_overwrite_a_later_turn(cluster: ActorTestCluster, how: str) -> None:
     started, proceed, threads = asyncio.Event(), threading.Event(), list[asyncio.Future[None]]()
@@ -159,6 +161,7 @@ async def test_external_callback_can_call_actor(cluster: ActorTestCluster) -> No
     assert await actors[0].context.actor(Booking, "a").read() == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", ["returns", "raises", "awaits the task"])
 async def test_a_background_task_cannot_commit_half_a_turn(cluster: ActorTestCluster, end: str) -> None:
     halfway, tasks = asyncio.Event(), list[asyncio.Task[None]]()
@@ -189,6 +192,7 @@ async def test_a_thread_may_use_the_state_during_its_turn(cluster: ActorTestClus
     assert await read(cluster) == ["booked"]
 
 
+@pytest.mark.slow
 async def test_on_activate_work_survives_failed_first_call(
     cluster: ActorTestCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -206,6 +210,7 @@ async def test_on_activate_work_survives_failed_first_call(
     assert await read(cluster) == ["timer", "task"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", ["deactivate", "move", "stop", "lease loss", "failed turn"])
 async def test_a_background_task_ends_with_its_activation(cluster: ActorTestCluster, end: str) -> None:
     async def start(actor: Booking) -> None:
@@ -224,6 +229,7 @@ async def test_a_background_task_ends_with_its_activation(cluster: ActorTestClus
     assert Booking.log == ["connected", "closed", *["deactivated"] * (end not in {"lease loss", "failed turn"})]
 
 
+@pytest.mark.slow
 async def test_background_tasks_are_bounded_and_failures_logged(
     cluster: ActorTestCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -237,6 +243,7 @@ async def test_background_tasks_are_bounded_and_failures_logged(
         await play(cluster, lambda actor: [actor.context.start_task(asyncio.sleep(1)) for _ in range(1001)])
 
 
+@pytest.mark.slow
 async def test_long_turn_is_notified_of_move(cluster: ActorTestCluster) -> None:
     async def work(actor: Booking) -> None:
         actor.events.append(str(actor.context.leaving))

@@ -70,6 +70,7 @@ async def test_an_activation_deadlock_fails_immediately() -> None:
             await cluster.client.actor(Asks, "a").name()
 
 
+@pytest.mark.slow
 async def test_a_deactivation_deadlock_fails_immediately() -> None:
     async with ActorTestCluster(actors=[Deregistration], hosts=2) as cluster:
         await cluster.client.actor(Deregistration, "a").end()
@@ -86,6 +87,7 @@ async def test_turn_starts_with_activation_context_variables() -> None:
         assert (tenant.get(), language.get()) == ("none", "none")
 
 
+@pytest.mark.slow
 async def test_a_hook_that_takes_too_long_is_reported() -> None:
     async with ActorTestCluster(actors=[Mail]) as cluster:
         with pytest.raises(ActivationFailedError, match=r"hangs\.on_activate was still running after 600000 ms"):
@@ -167,6 +169,7 @@ class Stuck(Actor):
         await asyncio.Event().wait()
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 async def test_activation_and_deactivation_hooks_time_out(caplog: pytest.LogCaptureFixture) -> None:
     Stuck.begun.clear()
