@@ -199,6 +199,16 @@ async def test_cross_origin_requests_are_rejected(headers: dict[str, str]) -> No
         assert "h1" in replica.state.host_namespaces["default"].members
 
 
+@pytest.mark.parametrize("forwarded", [{"Host": "console.example"}, {}], ids=["keeps the host", "rewrites the host"])
+async def test_a_reverse_proxy_is_told_why_it_is_rejected(forwarded: dict[str, str]) -> None:
+    async with run_replica() as replica:
+        headers = {"Origin": "https://console.example", **forwarded}
+        status, text = await post_request(get_console_url(replica), "state", {}, headers)
+        assert status == 403
+        assert "console.example" in text
+        assert "reverse proxy" in text
+
+
 async def test_advertised_name_is_case_insensitive() -> None:
     """The console must accept its advertised host name in lower case, because browsers send host names that way."""
     async with run_replica(evolve(memory_settings(), advertise_host="Placement.Example")) as replica:

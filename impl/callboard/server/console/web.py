@@ -9,7 +9,7 @@ from aiohttp import web
 from callboard.server.admin.changes import identify_operator
 from callboard.server.console.service import ConsoleService
 from callboard.transport import Code, StatusError
-from callboard.transport.http import check_name, split_url
+from callboard.transport.http import PROXY_ADVICE, check_name, split_url
 from callboard.transport.identity import OperatorIdentity, identify_http_client
 from callboard.util.addresses import is_loopback
 
@@ -67,10 +67,12 @@ class ConsoleWeb:
 
     async def _serve_api(self, request: web.Request) -> web.Response:
         self._check_host(request)
-        if request.content_type != "application/json" or split_url(request.headers.get("Origin", "")).netloc != (
-            request.host
-        ):
-            raise web.HTTPForbidden(text="only same-origin JSON requests are allowed\n")
+        if request.content_type != "application/json":
+            raise web.HTTPForbidden(text="only JSON requests are allowed\n")
+        origin = request.headers.get("Origin", "")
+        if split_url(origin).netloc != request.host:
+            text = f"the request's origin {origin!r:.100} does not match its host {request.host!r:.100}\n{PROXY_ADVICE}"
+            raise web.HTTPForbidden(text=text)
         try:
             reply = await self._service.ask(
                 request.match_info["method"], await request.read(), operator=self._identify_operator(request)
