@@ -2,7 +2,7 @@
 
 All Python blocks of a page run in their order, as one program. A block that begins with `# NAME.py` can be imported by
 later ones. Functions `main` run against a real server until they wait for a signal; functions `test_...` run as tests.
-`DATABASE_URL` names an empty PostgreSQL database for pages that use it.
+`DATABASE_URL` names an empty PostgreSQL database for pages that use it. testing.md tests the service from web.md.
 """
 
 from __future__ import annotations
@@ -134,7 +134,10 @@ def test_python_examples_run(
     program = ModuleType(f"page_{page.stem.replace('-', '_')}")
     del program.__spec__  # else Python 3.15 warns of its missing loader in each traceback
     monkeypatch.setitem(sys.modules, program.__name__, program)
-    for text in extract_blocks(page):
+    blocks = extract_blocks(page)
+    if page.name == "testing.md":
+        blocks.insert(0, extract_blocks(GUIDE / "web.md")[0])
+    for text in blocks:
         code = re.sub(r"127\.0\.0\.1:73\d\d", "127.0.0.1:0", text.replace("127.0.0.1:50005", server))
         named = NAME.match(text)
         if named is not None:

@@ -1,21 +1,27 @@
-"""Tests the guide's advice on retries and on the order of a deploy."""
+"""Tests the guide's advice on retries, background tasks, streams, compression and the order of a deploy."""
 
 from __future__ import annotations
 
 import asyncio
+import re
 import sys
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 from types import ModuleType
 
+import anyio
+import asyncpg
 import pytest
 
-from callboard.host import ActorQuery
+from callboard.host import ActivationFailedError, ActorKey, ActorQuery, Commit, PostgresStore
 from callboard.testing import ActorTestCluster, run
 from callboard.testing.cluster import NAMESPACE
 from harness.benchmarks.deploy_order import ORDERS, measure
+from harness.cluster.postgres import PostgresServer
 from harness.tools.docs import GUIDE, extract_blocks
 
 RECIPE = "\n".join(extract_blocks(GUIDE / "retries.md"))
+ACTORS = "\n".join(extract_blocks(GUIDE / "actors.md"))
 Load = Callable[[str], ModuleType]
 
 
@@ -78,6 +84,87 @@ async def test_receipts_expire(load: Load) -> None:
             await cluster.advance(minutes * 60_000)
             await alice.deposit(f"after {minutes}", 0)
             assert await alice.deposit("a", 1) == result
+
+
+@pytest.mark.parametrize(("call", "saved"), [("meter.add(1)", 3), ("self.add(1)", 0)])
+async def test_a_background_task_saves_only_through_a_reference(load: Load, call: str, saved: int) -> None:
+    recipe = load(ACTORS.replace("meter.add(1)", call))
+    async with ActorTestCluster([recipe.Meter], hosts=2) as cluster:
+        meter = cluster.client.actor(recipe.Meter, "a")
+        await meter.add(0)
+        await cluster.advance(3_500)
+        await cluster.kill(cluster.owner(recipe.Meter, "a"))
+        assert await meter.add(0) == saved
+
+
+@pytest.mark.slow
+async def test_a_held_client_is_closed_and_reopened(load: Load, caplog: pytest.LogCaptureFixture) -> None:
+    recipe = load(f"{ACTORS}\n    @method\n    async def use(self) -> int:\n        return self.client")
+    connections: list[asyncio.Future[None]] = []
+    closed: list[int] = []
+    is_down = True
+
+    async def read(connection: asyncio.Future[None]) -> None:
+        await connection
+
+    @asynccontextmanager
+    async def connect() -> AsyncIterator[int]:
+        if is_down:
+            raise ConnectionRefusedError
+        connections.append(asyncio.get_running_loop().create_future())
+        number = len(connections)
+        try:
+            async with anyio.create_task_group() as group:
+                group.start_soon(read, connections[-1])
+                yield number
+        finally:
+            closed.append(number)
+
+    vars(recipe)["connect"] = connect
+    async with ActorTestCluster([recipe.Assistant], hosts=2) as cluster:
+        assistant = cluster.client.actor(recipe.Assistant, "a")
+        with pytest.raises(ActivationFailedError, match="ConnectionRefusedError"):
+            await assistant.use()
+        is_down = False
+        await cluster.advance(1_000)
+        assert await assistant.use() == 1
+
+        connections[0].set_exception(ConnectionResetError())
+        await cluster.advance(1_000)
+        assert await assistant.use() == 2
+
+        caplog.clear()
+        await cluster.move(recipe.Assistant, "a")
+        assert await assistant.use() == 3
+        await cluster.isolate(cluster.owner(recipe.Assistant, "a"))
+        await cluster.advance(10_000)
+        assert closed == [1, 2, 3]
+        assert "an actor raised an exception" not in caplog.text
+
+
+async def test_closing_a_stream_early_frees_the_actor(load: Load) -> None:
+    recipe = load("\n".join(extract_blocks(GUIDE / "calls.md")))
+    async with ActorTestCluster([recipe.Chat]) as cluster:
+        chat = cluster.client.actor(recipe.Chat, "a", timeout_ms=500)
+        assert [await recipe.get_first_word(chat) for _ in range(2)] == ["why", "why"]
+
+
+async def test_states_are_compressed_with_lz4(database_server: PostgresServer) -> None:
+    (statement,) = re.findall(r"^ALTER TABLE .*lz4;$", (GUIDE / "postgres.md").read_text(), re.MULTILINE)
+    dsn = database_server.new_database()
+    key = ActorKey(NAMESPACE, "Chat", "a")
+    state = b"a long history " * 4_000
+    store = PostgresStore(dsn)
+    await store.open()
+    try:
+        async with asyncpg.create_pool(dsn, min_size=0) as pool:
+            await pool.execute(statement)
+            stored = await store.load(key, 0)
+            await store.commit(Commit(key, state, expected_version=stored.version, fence=0))
+            assert await pool.fetchval("SELECT pg_column_compression(value) FROM callboard_actor") == "lz4"
+            assert (await store.load(key, 0)).value == state
+    finally:
+        await store.close()
 
 
 @pytest.mark.slow
