@@ -1,38 +1,16 @@
-"""Tests that the three applications' actors survive host failures."""
+"""Tests that two applications' actors survive host failures."""
 
 from __future__ import annotations
 
 import asyncio
 
 import asyncpg
-import pytest
 
-from callboard.host import OutcomeUnknownError, PostgresStore
+from callboard.host import PostgresStore
 from callboard.testing import ActorTestCluster
 from harness.cluster.postgres import PostgresServer
-from tests.applications.chat import WORDS, Chat, Exchange
 from tests.applications.documents import Document, Edit, Text
 from tests.applications.jobs import TABLE, Job
-
-
-async def test_chat_answer_survives_reader_and_host_loss() -> None:
-    async with ActorTestCluster(actors=[Chat], hosts=2) as cluster:
-        chat = cluster.client.actor(Chat, "alice", timeout_ms=60_000)
-        number = await chat.ask("why?")
-        words = [await anext(chat.follow(number, 0))]
-        stream = chat.follow(number, 1)
-        words.append(await anext(stream))
-        await cluster.kill(cluster.owner(Chat, "alice"))
-        with pytest.raises(OutcomeUnknownError):
-            await anext(stream)
-        words += [word async for word in chat.follow(number, 2)]
-        assert len(words) == WORDS
-
-        number = await chat.ask("how?")
-        first = await anext(chat.follow(number, 0))
-        assert await chat.stop(number) == [first]
-        await cluster.advance(5_000)
-        assert await chat.history() == [Exchange("why?", words, over=True), Exchange("how?", [first], over=True)]
 
 
 async def test_only_one_concurrent_edit_succeeds() -> None:

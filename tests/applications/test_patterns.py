@@ -1,7 +1,6 @@
 """Tests common application patterns on a simulated cluster."""
 
 import asyncio
-from collections.abc import AsyncIterator
 from datetime import datetime, timedelta
 from math import ceil
 from typing import Any
@@ -9,7 +8,7 @@ from typing import Any
 import pytest
 from pydantic import BaseModel, SecretStr
 
-from callboard.host import Actor, BadCallError, CallError, Client, method, persistent
+from callboard.host import Actor, method, persistent
 from callboard.testing import ActorTestCluster
 
 HOLD_MS = 600_000
@@ -102,51 +101,6 @@ async def test_mutual_calls_do_not_deadlock() -> None:
     async with ActorTestCluster(actors=[Player], hosts=2) as cluster:
         alice, bob = cluster.client.actor(Player, "alice"), cluster.client.actor(Player, "bob")
         assert list(await asyncio.gather(alice.is_ahead_of("bob"), bob.is_ahead_of("alice"))) == [False, False]
-
-
-class Room(Actor):
-    said = persistent(list[str])
-
-    async def on_activate(self) -> None:
-        self.news = asyncio.Condition()
-
-    @method
-    async def say(self, text: str) -> None:
-        self.said.append(text)
-        async with self.news:
-            self.news.notify_all()
-
-    @method(interleave=True)
-    async def follow(self, known: int) -> AsyncIterator[str]:
-        while True:
-            async with self.news:
-                while len(self.said) <= known:
-                    await self.news.wait()
-            yield self.said[known]
-            known += 1
-
-
-async def listen(client: Client, room: str, received: list[str]) -> None:
-    while True:
-        try:
-            async for text in client.actor(Room, room, timeout_ms=3_600_000).follow(len(received)):
-                received.append(text)  # noqa: PERF401
-        except BadCallError:  # the same call would fail again
-            raise
-        except CallError:  # the room moved to another host, or was idle for an hour
-            await asyncio.sleep(0.1)
-
-
-async def test_reader_misses_no_message_after_host_crash() -> None:
-    async with ActorTestCluster(actors=[Room], hosts=2) as cluster:
-        received: list[str] = []
-        reader = asyncio.create_task(listen(cluster.client, "lobby", received))
-        await cluster.client.actor(Room, "lobby").say("hello")
-        await cluster.kill(cluster.owner(Room, "lobby"))
-        await cluster.client.actor(Room, "lobby").say("anybody here?")
-        await cluster.advance(1000)
-        assert received == ["hello", "anybody here?"]
-        reader.cancel()
 
 
 class Payment(Actor):

@@ -48,8 +48,8 @@ READABILITY_SCRIPT = """() => {
 
 
 @asynccontextmanager
-async def open_page(address: str, **options: Any) -> AsyncIterator[Page]:
-    """Open a page, and fail on exit if a script reported an error. `options` go to Playwright's `new_context`."""
+async def open_page(address: str, *, requests_may_fail: bool = False, **options: Any) -> AsyncIterator[Page]:
+    """Open a page, and fail on exit if it reported an error. `options` go to Playwright's `new_context`."""
     chromium = find_program("chromium", suggest_package("chromium"))
     async with async_playwright() as playwright:
         browser = await playwright.chromium.launch(executable_path=chromium, args=["--no-sandbox"])
@@ -62,6 +62,8 @@ async def open_page(address: str, **options: Any) -> AsyncIterator[Page]:
             page.on("console", lambda message: errors.append(message.text) if message.type == "error" else None)
             await page.goto(address)
             yield page
+            if requests_may_fail:
+                errors = [error for error in errors if not error.startswith("Failed to load resource")]
             assert errors == [], f"the page reported errors: {errors}"
         finally:
             await browser.close()

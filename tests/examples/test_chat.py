@@ -1,0 +1,411 @@
+"""Tests the chat service in impl/examples/chat: its actor on virtual time, and its page in a real browser."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager, suppress
+from itertools import count
+from pathlib import Path
+from typing import Any
+from uuid import uuid4
+
+import psutil
+import pytest
+from attrs import Factory, define
+from httpx2 import ASGITransport, AsyncClient
+from playwright.async_api import Locator, expect
+
+from callboard.cli.dependent import wrap_command
+from callboard.host import (
+    ActorKey,
+    CallError,
+    Commit,
+    MemoryStore,
+    Reminder,
+    Router,
+    Stored,
+    StoreUnavailableError,
+    VersionConflictError,
+)
+from callboard.testing import ActorTestCluster
+from harness.cluster.processes import DEADLINE_S, HOST, REPOSITORY, Cluster, PortLease, wait_until
+from harness.tools.docs import GUIDE, extract_blocks
+from tests.examples.loading import EXAMPLES, load_example
+from tests.support.browser import PHONE, find_readability_problems, open_page
+
+example = load_example("chat/chat.py")
+EXCERPT, READER = extract_blocks(GUIDE / "subscriptions.md")
+WORDS = 30
+WORD_MS = 1_000
+HOUR_MS = 3_600_000
+
+
+@pytest.fixture
+def changing_model(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Use a model that never repeats a word, so that a test notices if a word that a reader saw is written again."""
+    serial = count()
+
+    async def model(question: str, answer: str) -> AsyncGenerator[str, None]:
+        for number in range(len(answer.split()), WORDS):
+            await asyncio.sleep(WORD_MS / 1000)
+            yield f"{question}:{number}:{next(serial)} "
+            if question == "hang":
+                await asyncio.Event().wait()
+            if question == "fail" and number == 2:
+                raise ConnectionError("the model is down")
+
+    monkeypatch.setattr(example, "model", model)
+
+
+@define
+class Screen:
+    """What a reader has received. It fails the reader if an update takes anything back."""
+
+    exchanges: dict[int, Any] = Factory(dict)
+
+    def __setitem__(self, number: int, exchange: Any) -> None:
+        if shown := self.exchanges.get(number):
+            assert exchange.id == shown.id
+            assert exchange.answer == shown.answer if shown.done else exchange.answer.startswith(shown.answer)
+        self.exchanges[number] = exchange
+
+    def get_words(self, number: int) -> list[str]:
+        return list(self.exchanges[number].answer.split()) if number in self.exchanges else []
+
+    def is_done(self, number: int) -> bool:
+        return number in self.exchanges and self.exchanges[number].done
+
+    def assert_complete(self, *questions: str) -> None:
+        assert len(self.exchanges) == len(questions)
+        for number, question in enumerate(questions):
+            assert self.is_done(number)
+            words = [word.rpartition(":")[0] for word in self.get_words(number)]
+            assert words == [f"{question}:{index}" for index in range(WORDS)]
+
+
+@asynccontextmanager
+async def watch(chat: Any) -> AsyncIterator[Screen]:
+    """Follow a chat with the guide's reader."""
+    program = dict(vars(example))
+    exec(READER, program)  # noqa: S102
+    screen = Screen()
+    async with asyncio.TaskGroup() as tasks:
+        reader = tasks.create_task(program["watch"](chat, screen))
+        yield screen
+        reader.cancel()
+
+
+class UnreliableStore(MemoryStore):
+    """Fails while `outage` is set. It "refuses" requests, "loses replies", or "conflicts", which ends an activation."""
+
+    outage = ""
+
+    def check(self, outage: str) -> None:
+        if self.outage == outage:
+            raise StoreUnavailableError(f"the store {outage}")
+
+    async def load(self, key: ActorKey, fence: int) -> Stored:
+        self.check("refuses")
+        return await super().load(key, fence)
+
+    async def commit(self, commit: Commit) -> int:
+        self.check("refuses")
+        if self.outage == "conflicts":
+            raise VersionConflictError("the store has another version")
+        version = await super().commit(commit)
+        self.check("loses replies")
+        return version
+
+    async def save_reminder(self, reminder: Reminder, *, fence: int, replaces: str | None = None) -> bool:
+        self.check("refuses")
+        saved = await super().save_reminder(reminder, fence=fence, replaces=replaces)
+        self.check("loses replies")
+        return saved
+
+
+def test_the_guide_quotes_the_example() -> None:
+    source = (EXAMPLES / "chat" / "chat.py").read_text(encoding="utf-8").splitlines()
+    quoted = EXCERPT[EXCERPT.index("@dataclass") :].splitlines()
+    assert [line for line in quoted if line not in source] == []
+
+
+@pytest.mark.usefixtures("changing_model")
+async def test_a_question_during_an_answer_is_accepted_once() -> None:
+    async with ActorTestCluster([example.Chat]) as cluster:
+        chat = cluster.client.actor(example.Chat, "a", timeout_ms=WORD_MS)
+        async with watch(chat) as screen:
+            await chat.ask("1", "why")
+            await cluster.until(lambda: bool(screen.get_words(0)))
+            for _ in range(2):
+                await chat.ask("2", "how")
+            await cluster.until(lambda: 1 in screen.exchanges)
+            assert not screen.is_done(0)
+            await cluster.until(lambda: screen.is_done(1))
+            screen.assert_complete("why", "how")
+
+
+@pytest.mark.usefixtures("changing_model")
+async def test_stop_interrupts_a_silent_model_within_a_second() -> None:
+    async with ActorTestCluster([example.Chat], latency_ms=(5, 5)) as cluster:
+        chat = cluster.client.actor(example.Chat, "a")
+        async with watch(chat) as screen:
+            await chat.ask("1", "hang")
+            await chat.ask("2", "why")
+            await cluster.advance(60_000)
+            stopping = asyncio.create_task(chat.stop("1"))
+            await cluster.advance(1_000)
+            assert stopping.result()
+            assert screen.is_done(0)
+            await cluster.advance(WORD_MS)
+            assert screen.get_words(1), "the next answer has begun"
+
+
+@pytest.mark.usefixtures("changing_model")
+async def test_stopping_a_waiting_question_leaves_the_current_answer_alone() -> None:
+    async with ActorTestCluster([example.Chat]) as cluster:
+        chat = cluster.client.actor(example.Chat, "a")
+        async with watch(chat) as screen:
+            await chat.ask("1", "why")
+            await chat.ask("2", "how")
+            await cluster.advance(WORD_MS - 1)
+            await chat.stop("2")
+            await cluster.advance(2)
+            assert screen.get_words(0), "the model was not restarted"
+            await cluster.advance(2 * WORDS * WORD_MS)
+            assert len(screen.get_words(0)) == WORDS
+            assert screen.is_done(1)
+            assert screen.get_words(1) == []
+
+
+@pytest.mark.usefixtures("changing_model")
+async def test_an_answer_continues_after_the_model_fails() -> None:
+    async with ActorTestCluster([example.Chat]) as cluster:
+        chat = cluster.client.actor(example.Chat, "a")
+        async with watch(chat) as screen:
+            await chat.ask("1", "fail")
+            await cluster.until(lambda: screen.is_done(0))
+            screen.assert_complete("fail")
+
+
+@pytest.mark.usefixtures("changing_model")
+async def test_a_subscription_survives_an_hour_of_silence() -> None:
+    async with ActorTestCluster([example.Chat]) as cluster:
+        chat = cluster.client.actor(example.Chat, "a")
+        updates = chat.follow(0)
+        assert await anext(updates) == example.Update(0)
+        waiting = asyncio.ensure_future(anext(updates))
+        await cluster.advance(HOUR_MS)
+        assert not waiting.done()
+        await chat.ask("1", "why")
+        assert (await waiting).exchange.question == "why"
+        await updates.aclose()
+
+
+@pytest.mark.usefixtures("changing_model")
+async def test_a_deploy_does_not_wait_for_a_silent_model() -> None:
+    async with ActorTestCluster([example.Chat], hosts=2) as cluster:
+        await cluster.client.actor(example.Chat, "a").ask("1", "hang")
+        await cluster.advance(2 * WORD_MS)
+        began_ms = cluster.clock.now_ms()
+        await cluster.stop(cluster.owner(example.Chat, "a"))
+        assert cluster.clock.now_ms() - began_ms < 2_000
+
+
+async def interrupt(cluster: ActorTestCluster, store: UnreliableStore, fault: str) -> None:
+    owner = cluster.owner(example.Chat, "a")
+    if fault == "deploy":
+        for host in tuple(cluster.hosts):
+            await cluster.add_host()
+            await cluster.stop(host)
+    elif fault == "crash":
+        await cluster.kill(owner)
+        await cluster.add_host()
+    elif fault == "lost lease":
+        await cluster.isolate(owner)
+        await cluster.advance(10_000)
+        await cluster.rejoin(owner)
+    else:
+        store.outage = fault
+        await cluster.advance(3_000)
+        store.outage = ""
+
+
+FAULTS = ["deploy", "crash", "lost lease", "refuses", "loses replies", "conflicts"]
+
+
+async def ask_until_confirmed(chat: Any, question: str) -> None:
+    while True:
+        with suppress(CallError):
+            await chat.ask(question, question)
+            return
+        await asyncio.sleep(0.5)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("changing_model")
+@pytest.mark.parametrize("fault", FAULTS)
+@pytest.mark.parametrize("after_ms", [0, 7, 2_500, WORDS * WORD_MS], ids=["asking", "starting", "writing", "ending"])
+async def test_a_reader_gets_each_word_once_despite_faults(fault: str, after_ms: int) -> None:
+    store = UnreliableStore()
+    async with ActorTestCluster([example.Chat], hosts=2, store=store, latency_ms=(5, 5)) as cluster:
+        chat = cluster.client.actor(example.Chat, "a")
+        async with watch(chat) as screen:
+            await cluster.advance(100)
+            asking = asyncio.create_task(ask_until_confirmed(chat, "why"))
+            await cluster.advance(after_ms)
+            await interrupt(cluster, store, fault)
+            await asking
+            await asyncio.gather(ask_until_confirmed(chat, "how"), interrupt(cluster, store, fault))
+            await cluster.until(lambda: screen.is_done(1))
+            screen.assert_complete("why", "how")
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("changing_model")
+@pytest.mark.parametrize("fault", FAULTS)
+async def test_an_answer_is_finished_without_a_reader(fault: str) -> None:
+    store = UnreliableStore()
+    async with ActorTestCluster([example.Chat], hosts=2, store=store) as cluster:
+        chat = cluster.client.actor(example.Chat, "a")
+        await chat.ask("1", "why")
+        await chat.ask("2", "how")
+        await cluster.advance((WORDS - 1) * WORD_MS)  # the first answer ends during the fault
+        await interrupt(cluster, store, fault)
+        await cluster.advance(4 * WORDS * WORD_MS)
+        async with watch(chat) as screen:
+            await cluster.advance(WORD_MS // 2)
+            screen.assert_complete("why", "how")
+
+
+async def test_statuses_tell_the_page_whether_to_retry() -> None:
+    store = UnreliableStore()
+    browser = AsyncClient(transport=ASGITransport(example.app), base_url="http://test")
+    async with ActorTestCluster([example.Chat], store=store) as cluster, browser:
+        example.app.state.host = cluster.hosts["host-1"]
+        url = f"/chats/{uuid4()}/exchanges/{uuid4()}"
+        assert (await browser.post(f"{url}/stop")).status_code == 404
+        assert (await browser.put(url, json="?" * 10_001)).status_code == 422
+        store.outage = "refuses"
+        assert (await browser.put(url, json="why?")).status_code == 503
+        store.outage = ""
+        assert (await browser.put(url, json="why?")).status_code == 204
+        assert (await browser.post(f"{url}/stop")).status_code == 204
+
+
+@contextmanager
+def run_uvicorn(cluster: str, directory: Path, *flags: str) -> Iterator[subprocess.Popen[bytes]]:
+    """Run the example with its state and its log in `directory`."""
+    environment = {**os.environ, "CALLBOARD_ADDRESS": cluster, "PYTHONPATH": str(REPOSITORY / "impl")}
+    command = [sys.executable, "-m", "uvicorn", "chat:app", f"--app-dir={EXAMPLES / 'chat'}", *flags]
+    with (
+        (directory / "log").open("wb") as log,
+        subprocess.Popen(
+            wrap_command(*command, number=signal.SIGTERM),  # after SIGKILL, the workers would stay
+            cwd=directory,
+            env=environment,
+            stdout=log,
+            stderr=log,
+            start_new_session=True,
+        ) as process,
+    ):
+        try:
+            yield process
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+
+
+def find_worker(server: subprocess.Popen[bytes], address: str) -> psutil.Process:
+    """Return the worker whose host listens on `address`."""
+    port = int(address.rpartition(":")[2])
+    (worker,) = (
+        child
+        for child in psutil.Process(server.pid).children()
+        if any(connection.laddr.port == port for connection in child.net_connections())
+    )
+    return worker
+
+
+async def wait_for_more(answer: Locator, seen: str) -> str:
+    """Wait until the page shows more of an answer than `seen`, and return what it shows."""
+
+    async def has_grown() -> bool:
+        return len(await answer.text_content() or "") > len(seen)
+
+    await wait_until(has_grown, what="the answer grows")
+    shown = await answer.text_content() or ""
+    assert shown.startswith(seen)
+    return shown
+
+
+@pytest.mark.slow
+@pytest.mark.process
+async def test_the_page_survives_a_reload_a_killed_worker_and_a_deploy(tmp_path: Path) -> None:
+    long_question = " ".join(map(str, range(2_000)))  # the model repeats it, which takes minutes
+    lease = PortLease(1)
+    url = f"http://{HOST}:{lease.ports[0]}/"
+    flags = ["--workers=2", "--timeout-graceful-shutdown=1", "--timeout-worker-healthcheck=60"]
+    timeout_ms = DEADLINE_S * 1000
+
+    def count_started_workers() -> int:
+        return (tmp_path / "log").read_text().count("Application startup complete")
+
+    async with Cluster(1) as cluster:
+        with run_uvicorn(cluster.addresses[0], tmp_path, f"--port={lease.ports[0]}", *flags) as server:
+            await wait_until(lambda: count_started_workers() == 2, what="both workers have started")
+            lease.release()
+            async with (
+                Router(cluster=cluster.addresses[0], namespace="chat") as router,
+                open_page(url, requests_may_fail=True, **PHONE) as page,
+            ):
+                answers = page.locator(".answer")
+                for question in (long_question, "Is <b>this</b> next?"):
+                    await page.get_by_label("Question").fill(question)
+                    await page.get_by_role("button", name="Ask").click()
+                    await expect(page.get_by_label("Question")).to_have_value("", timeout=timeout_ms)
+                seen = await wait_for_more(answers.first, "")
+
+                await page.reload()
+                seen = await wait_for_more(answers.first, seen)
+
+                owner = router.client.owner("Chat", page.url.split("/")[-2])
+                assert owner is not None
+                find_worker(server, owner.address).kill()
+                await page.get_by_text("Reconnecting").wait_for()
+                seen = await wait_for_more(answers.first, await answers.first.text_content() or "")
+                await wait_until(lambda: count_started_workers() == 3, what="uvicorn has replaced the worker")
+
+                server.send_signal(signal.SIGHUP)
+                await wait_until(
+                    lambda: (tmp_path / "log").read_text().count("Finished server process") == 2,
+                    what="both old workers have stopped",
+                )
+                seen = await wait_for_more(answers.first, await answers.first.text_content() or "")
+
+                await page.get_by_role("button", name="Stop").first.click()
+                await expect(page.get_by_role("button", name="Stop")).to_have_count(0, timeout=timeout_ms)
+                stopped, second = await answers.all_text_contents()
+                assert stopped.startswith(seen)
+                assert f"You asked: {long_question}".startswith(stopped), "no word is missing or repeated"
+                assert second.startswith("You asked: Is <b>this</b> next? I am")
+                assert second.endswith("my workers. ")
+
+                await page.reload()
+                await expect(answers).to_have_text([stopped, second], timeout=timeout_ms)
+                assert await find_readability_problems(page) == []
+
+
+@pytest.mark.slow
+@pytest.mark.process
+async def test_sigterm_stops_web_server_during_join(tmp_path: Path) -> None:
+    log = tmp_path / "log"
+    with run_uvicorn("127.0.0.1:1", tmp_path, "--port=0") as server:
+        await wait_until(lambda: "cannot register with the placement service" in log.read_text(), what="it joins")
+        server.terminate()
+        await wait_until(lambda: server.poll() is not None, what="it exits")
+        assert "Application startup failed. Exiting." in log.read_text()
