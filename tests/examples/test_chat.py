@@ -149,6 +149,7 @@ async def test_a_question_during_an_answer_is_accepted_once() -> None:
             screen.assert_complete("why", "how")
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("changing_model")
 async def test_stop_interrupts_a_silent_model_within_a_second() -> None:
     async with ActorTestCluster([example.Chat], latency_ms=(5, 5)) as cluster:
@@ -165,6 +166,7 @@ async def test_stop_interrupts_a_silent_model_within_a_second() -> None:
             assert screen.get_words(1), "the next answer has begun"
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("changing_model")
 async def test_stopping_a_waiting_question_leaves_the_current_answer_alone() -> None:
     async with ActorTestCluster([example.Chat]) as cluster:
@@ -182,6 +184,7 @@ async def test_stopping_a_waiting_question_leaves_the_current_answer_alone() -> 
             assert screen.get_words(1) == []
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("changing_model")
 async def test_an_answer_continues_after_the_model_fails() -> None:
     async with ActorTestCluster([example.Chat]) as cluster:
@@ -192,6 +195,7 @@ async def test_an_answer_continues_after_the_model_fails() -> None:
             screen.assert_complete("fail")
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("changing_model")
 async def test_a_subscription_survives_an_hour_of_silence() -> None:
     async with ActorTestCluster([example.Chat]) as cluster:
@@ -206,6 +210,7 @@ async def test_a_subscription_survives_an_hour_of_silence() -> None:
         await updates.aclose()
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("changing_model")
 async def test_a_deploy_does_not_wait_for_a_silent_model() -> None:
     async with ActorTestCluster([example.Chat], hosts=2) as cluster:
@@ -282,6 +287,7 @@ async def test_an_answer_is_finished_without_a_reader(fault: str) -> None:
             screen.assert_complete("why", "how")
 
 
+@pytest.mark.slow
 async def test_statuses_tell_the_page_whether_to_retry() -> None:
     store = UnreliableStore()
     browser = AsyncClient(transport=ASGITransport(example.app), base_url="http://test")

@@ -151,6 +151,7 @@ async def test_an_argument_with_a_named_zone_is_rejected() -> None:
             await cluster.client.actor(Product, "a").put(Validated(), datetime(2026, 1, 2, tzinfo=ZoneInfo("CET")))
 
 
+@pytest.mark.slow
 async def test_misspelled_attribute_fails_despite_post_init() -> None:
     async with ActorTestCluster([Product]) as cluster:
         with pytest.raises(ActorFailedError, match=r"state\.price\.cnets` would be lost"):
@@ -233,6 +234,7 @@ async def test_state_from_mixed_releases_is_not_mistaken_for_field_rename() -> N
     assert await read_prices(Price, store) == [0, 1]
 
 
+@pytest.mark.slow
 async def test_new_field_is_rejected_until_rolled_back_field_is_declared_again() -> None:
     def release(*added: str) -> type:
         return make_dataclass("Price", [(name, int, 0) for name in ("cents", *added)])
