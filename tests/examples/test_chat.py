@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -14,7 +15,6 @@ from pathlib import Path
 from typing import Any
 from uuid import uuid4
 
-import psutil
 import pytest
 from attrs import Factory, define
 from httpx2 import ASGITransport, AsyncClient
@@ -34,6 +34,7 @@ from callboard.host import (
 )
 from callboard.testing import ActorTestCluster
 from harness.cluster.processes import DEADLINE_S, HOST, REPOSITORY, Cluster, PortLease, wait_until
+from harness.cluster.programs import find_program, suggest_package
 from harness.tools.docs import GUIDE, extract_blocks
 from tests.examples.loading import EXAMPLES, load_example
 from tests.support.browser import PHONE, find_readability_problems, open_page
@@ -326,15 +327,11 @@ def run_uvicorn(cluster: str, directory: Path, *flags: str) -> Iterator[subproce
                 os.killpg(process.pid, signal.SIGKILL)
 
 
-def find_worker(server: subprocess.Popen[bytes], address: str) -> psutil.Process:
-    """Return the worker whose host listens on `address`."""
-    port = int(address.rpartition(":")[2])
-    (worker,) = (
-        child
-        for child in psutil.Process(server.pid).children()
-        if any(connection.laddr.port == port for connection in child.net_connections())
-    )
-    return worker
+def find_listener(address: str) -> int:
+    """Return the id of the process that listens on `address`."""
+    command = [find_program("ss", suggest_package("iproute2")), "-Hltnp", f"sport = :{address.rpartition(':')[2]}"]
+    (pid,) = set(re.findall(r"pid=(\d+)", subprocess.check_output(command, text=True)))
+    return int(pid)
 
 
 async def wait_for_more(answer: Locator, seen: str) -> str:
@@ -381,7 +378,7 @@ async def test_the_page_survives_a_reload_a_killed_worker_and_a_deploy(tmp_path:
 
                 owner = router.client.owner("Chat", page.url.split("/")[-2])
                 assert owner is not None
-                find_worker(server, owner.address).kill()
+                os.kill(find_listener(owner.address), signal.SIGKILL)
                 await page.get_by_text("Reconnecting").wait_for()
                 seen = await wait_for_more(answers.first, await answers.first.text_content() or "")
                 await wait_until(lambda: count_started_workers() == 3, what="uvicorn has replaced the worker")
