@@ -11,7 +11,7 @@ from playwright.async_api import Page, async_playwright
 from harness.cluster.processes import DEADLINE_S
 from harness.cluster.programs import find_program, suggest_package
 
-PHONE = {"viewport": {"width": 360, "height": 740}, "is_mobile": True, "has_touch": True}
+PHONE: dict[str, Any] = {"viewport": {"width": 360, "height": 740}, "is_mobile": True, "has_touch": True}
 READABILITY_SCRIPT = """() => {
   const parts = (colour) => {
     const [r, g, b, alpha = 1] = colour.match(/[0-9.]+/g).map(Number);

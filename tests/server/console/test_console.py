@@ -32,7 +32,7 @@ from tests.support.replicas import (
     until,
 )
 
-DESKTOP = {"viewport": {"width": 1280, "height": 900}}
+DESKTOP: dict[str, Any] = {"viewport": {"width": 1280, "height": 900}}
 
 
 def get_console_url(replica: Replica) -> str:
