@@ -11,7 +11,7 @@ from playwright.async_api import Page, async_playwright
 from harness.cluster.processes import DEADLINE_S
 from harness.cluster.programs import find_program, suggest_package
 
-PHONE = {"viewport": {"width": 360, "height": 740}, "is_mobile": True, "has_touch": True}
+PHONE: dict[str, Any] = {"viewport": {"width": 360, "height": 740}, "is_mobile": True, "has_touch": True}
 READABILITY_SCRIPT = """() => {
   const parts = (colour) => {
     const [r, g, b, alpha = 1] = colour.match(/[0-9.]+/g).map(Number);
@@ -48,8 +48,8 @@ READABILITY_SCRIPT = """() => {
 
 
 @asynccontextmanager
-async def open_page(address: str, **options: Any) -> AsyncIterator[Page]:
-    """Open a page, and fail on exit if a script reported an error. `options` go to Playwright's `new_context`."""
+async def open_page(address: str, *, requests_may_fail: bool = False, **options: Any) -> AsyncIterator[Page]:
+    """Open a page, and fail on exit if it reported an error. `options` go to Playwright's `new_context`."""
     chromium = find_program("chromium", suggest_package("chromium"))
     async with async_playwright() as playwright:
         browser = await playwright.chromium.launch(executable_path=chromium, args=["--no-sandbox"])
@@ -62,6 +62,8 @@ async def open_page(address: str, **options: Any) -> AsyncIterator[Page]:
             page.on("console", lambda message: errors.append(message.text) if message.type == "error" else None)
             await page.goto(address)
             yield page
+            if requests_may_fail:
+                errors = [error for error in errors if not error.startswith("Failed to load resource")]
             assert errors == [], f"the page reported errors: {errors}"
         finally:
             await browser.close()

@@ -32,7 +32,7 @@ from tests.support.replicas import (
     until,
 )
 
-DESKTOP = {"viewport": {"width": 1280, "height": 900}}
+DESKTOP: dict[str, Any] = {"viewport": {"width": 1280, "height": 900}}
 
 
 def get_console_url(replica: Replica) -> str:
@@ -208,6 +208,16 @@ async def test_cross_origin_requests_are_rejected(headers: dict[str, str]) -> No
         for method in ("RemoveHost", "state"):
             assert (await post_request(get_console_url(replica), method, fields, headers))[0] == 403
         assert "h1" in replica.state.host_namespaces["default"].members
+
+
+@pytest.mark.parametrize("forwarded", [{"Host": "console.example"}, {}], ids=["keeps the host", "rewrites the host"])
+async def test_a_reverse_proxy_is_told_why_it_is_rejected(forwarded: dict[str, str]) -> None:
+    async with run_replica() as replica:
+        headers = {"Origin": "https://console.example", **forwarded}
+        status, text = await post_request(get_console_url(replica), "state", {}, headers)
+        assert status == 403
+        assert "console.example" in text
+        assert "reverse proxy" in text
 
 
 async def test_advertised_name_is_case_insensitive() -> None:
