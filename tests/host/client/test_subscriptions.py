@@ -111,6 +111,7 @@ async def test_subscription_receives_a_result_after_a_silent_hour(local: bool) -
             assert await cluster.run(waiting) == 5
 
 
+@pytest.mark.slow
 async def test_silent_subscription_does_not_affect_a_rollback() -> None:
     async with ActorTestCluster([Wallet], hosts=2) as cluster:
         wallet = cluster.client.actor(Wallet, "a")
