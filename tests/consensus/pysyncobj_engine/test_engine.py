@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -58,6 +59,10 @@ async def test_engine_leaves_library_journal_factory_unpatched(tmp_path: Path) -
     await engine.start()
     await engine.stop()
     assert syncobj.createJournal is library_journal.createJournal
+
+
+def test_engine_leaves_socket_module_unpatched() -> None:
+    assert socket.inet_ntop(socket.AF_INET, bytes([127, 0, 0, 1])) == "127.0.0.1"
 
 
 async def test_corrupt_journal_is_reported_and_lock_released(tmp_path: Path) -> None:

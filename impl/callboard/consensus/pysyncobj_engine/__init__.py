@@ -7,3 +7,11 @@ Read from the outside in: `engine` (asyncio), `transport` (links between replica
 `core` (one replica, synchronous), `guards` (checks each message), `raft_library` (the library), and below it `journal`,
 `snapshots` and `codec`.
 """
+
+import _socket
+import socket
+
+import pysyncobj  # noqa: F401
+
+# The import replaces this function in the whole process, with one that works only on Windows (P1 in DEFECTS.md).
+socket.inet_ntop = _socket.inet_ntop
