@@ -142,6 +142,63 @@ async def test_commit_that_is_queued_before_a_handlers_deletion_makes_that_delet
     assert [(commit.value is not None, commit.delete) for commit in commits[1:]] == [(False, False), (False, True)]
 
 
+@pytest.mark.parametrize(("period_ms", "runs"), [(None, 3), (1000, 1)], ids=["sets it again", "cancels it"])
+async def test_task_changes_its_handlers_reminder_during_the_completion(period_ms: int | None, runs: int) -> None:
+    class Polling(Account):
+        async def on_reminder(self, name: str, payload: bytes) -> None:
+            self.cents += 1
+            if period_ms is not None:
+                self.context.start_task(self.context.cancel_reminder(name))
+            elif self.cents < 3:
+                self.context.start_task(self.context.remind(name, due_ms=1000))
+
+    async with ActorTestCluster([Polling]) as cluster:
+        account = cluster.client.actor(Polling, "a")
+        await account.open(period_ms=period_ms)
+        await cluster.advance(5000)
+        assert await account.read() == runs
+
+
+async def test_read_does_not_save_the_change_of_a_handler_whose_deletion_is_rejected() -> None:
+    class Mistaken(Account):
+        async def on_reminder(self, name: str, payload: bytes) -> None:
+            await self.context.delete()
+            self.cents += 100
+
+    async with ActorTestCluster([Mistaken]) as cluster:
+        account = cluster.client.actor(Mistaken, "a")
+        await account.open(5)
+        await start_reads(account, 1.5)
+        assert await account.read() == 5
+
+
+async def test_handler_keeps_its_timer_once_a_read_has_completed_its_reminder() -> None:
+    fired = []
+
+    class Timing(Account):
+        async def on_reminder(self, name: str, payload: bytes) -> None:
+            self.cents += 100
+            self.context.start_timer("follow-up", self.record, due_ms=3000)
+
+        async def record(self) -> None:
+            fired.append(self.cents)
+
+        @method(interleave=True)
+        async def spoil(self) -> None:
+            self.cents = "many"  # type: ignore[assignment]
+
+    store = FailingStore(completes, "fails")
+    async with ActorTestCluster([Timing], store=store) as cluster:
+        account = cluster.client.actor(Timing, "a")
+        await account.open()
+        await cluster.until(lambda: not store.faults)
+        await account.read()
+        with pytest.raises(CallError):
+            await account.spoil()  # fails the handler's retry, which has nothing left to do
+        await cluster.advance(5000)
+    assert len(fired) == 1
+
+
 @pytest.mark.parametrize("faults", [["loses response"], ["loses response", "fails"]])
 async def test_read_does_not_undo_a_deletion_whose_response_was_lost(faults: list[str]) -> None:
     async with ActorTestCluster([Account], store=FailingStore(lambda commit: commit.delete, *faults)) as cluster:
