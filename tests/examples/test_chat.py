@@ -197,6 +197,25 @@ async def test_an_answer_continues_after_the_model_fails() -> None:
 
 
 @pytest.mark.slow
+async def test_stopping_a_failing_answer_releases_the_next_question(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def model(question: str, _answer: str) -> AsyncGenerator[str, None]:
+        if question == "fail":
+            raise ConnectionError("the model is down")
+        yield "yes"
+
+    monkeypatch.setattr(example, "model", model)
+    async with ActorTestCluster([example.Chat]) as cluster:
+        chat = cluster.client.actor(example.Chat, "a")
+        async with watch(chat) as screen:
+            await chat.ask("1", "fail")
+            await chat.ask("2", "next?")
+            await cluster.advance(70_000)
+            await chat.stop("1")
+            await cluster.advance(1000)
+            assert screen.is_done(1)
+
+
+@pytest.mark.slow
 @pytest.mark.usefixtures("changing_model")
 async def test_a_subscription_survives_an_hour_of_silence() -> None:
     async with ActorTestCluster([example.Chat]) as cluster:

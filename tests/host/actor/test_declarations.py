@@ -273,6 +273,8 @@ INVALID_NAME = "is not a name of 1 to 255 bytes without control characters"
         ({"namespace": "my shop"}, "^namespace: 'my shop' has spaces or slashes"),
         ({"policy": "exclusiv"}, "^policy 'exclusiv' is neither eventual nor exclusive"),
         ({"listen": "127.0.0.1"}, "^listen: .* is not host:port"),
+        ({"listen": "7301-7306"}, "^listen: .* HOST:FIRST-LAST"),
+        ({"listen": "127.0.0.1:7301..7306"}, "^listen: .* HOST:FIRST-LAST"),
         ({"cluster": "127.0.0.1:50005,"}, "^cluster: .* is not host:port"),
         ({"cluster": ["10.0.0.1:50005"]}, "^cluster: .* is not host:port"),
         ({"cluster": None}, "^CALLBOARD_ADDRESS: 'here' is not host:port"),

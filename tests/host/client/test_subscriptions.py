@@ -5,7 +5,7 @@ import signal
 import sys
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import aclosing
-from typing import ClassVar
+from typing import Any, ClassVar
 
 import pytest
 
@@ -163,6 +163,21 @@ async def test_timeout_covers_each_result_of_a_stream_that_does_not_interleave()
         await anext(balances)
         with pytest.raises(OutcomeUnknownError):
             await cluster.run(anext(balances))
+
+
+@pytest.mark.parametrize("local", [False, True])
+async def test_host_bounds_a_stream_that_only_its_caller_believes_to_interleave(local: bool) -> None:
+    @method(interleave=True)
+    async def block(_self: Actor) -> AsyncIterator[int]:
+        yield 0
+
+    newer: Any = type("Wallet", (Actor,), {"block": block})
+    async with ActorTestCluster([Wallet]) as cluster:
+        balances = get_client(cluster, local=local).actor(newer, "a").block()
+        await anext(balances)
+        with pytest.raises(OutcomeUnknownError, match="deadline"):
+            await cluster.run(anext(balances))
+        assert await cluster.client.actor(Wallet, "a").add(1) == 1
 
 
 @pytest.mark.parametrize(

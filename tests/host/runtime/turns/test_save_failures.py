@@ -16,6 +16,7 @@ from callboard.host import (
     MemoryStore,
     SaveFailedError,
     StateError,
+    StoreError,
     StoreUnavailableError,
     method,
     persistent,
@@ -49,6 +50,11 @@ class Tally(Actor):
     async def save_in_task(self) -> None:
         self.count += 1
         await asyncio.create_task(self.context.save_state())
+
+    @method
+    async def save_in_group(self) -> None:
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self.add_and_save())
 
     @method
     async def delete(self) -> None:
@@ -87,6 +93,10 @@ class Raw(Actor):
     async def write(self) -> None:
         await self.context.save_bytes(b"state")
 
+    @method
+    async def write_text(self) -> None:
+        await self.context.save_bytes("state")  # type: ignore[arg-type]
+
 
 class Eager(Tally):
     async def on_activate(self) -> None:
@@ -110,6 +120,8 @@ class Batched(Actor):
         (Tally, "full", "add", SaveFailedError, StoreUnavailableError),
         (Tally, "full", "add_and_save", SaveFailedError, StoreUnavailableError),
         (Tally, "full", "save_in_task", SaveFailedError, StoreUnavailableError),
+        (Tally, "full", "save_in_group", SaveFailedError, ExceptionGroup),
+        (Raw, "full", "write_text", ActorFailedError, StoreError),
         (Tally, "full", "delete", SaveFailedError, StoreUnavailableError),
         (Tally, "full", "stream", SaveFailedError, StoreUnavailableError),
         (Tally, "full", "stream_interleaved", SaveFailedError, StoreUnavailableError),
