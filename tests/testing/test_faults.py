@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import signal
 from itertools import pairwise
 
@@ -10,7 +11,16 @@ import pytest
 
 from callboard.core.state.commands import CommitHostBatch
 from callboard.core.state.slot_records import HandoffSettings, HostMark, HostRecord
-from callboard.host import NotServedError, OutcomeUnknownError
+from callboard.host import (
+    Actor,
+    Commit,
+    MemoryStore,
+    NotServedError,
+    OutcomeUnknownError,
+    StoreUnavailableError,
+    method,
+    persistent,
+)
 from callboard.host.router import TableWatch
 from callboard.protos.generated import admin_pb2
 from callboard.server.admin.service import SERVICE
@@ -295,3 +305,30 @@ async def test_stale_leader_is_logged_once(caplog: pytest.LogCaptureFixture) -> 
             await cluster.advance(HANDOFF.lease_ms)
         assert caplog.text.count("ignoring a leader with an older epoch") == 1
         await cluster.kill("host-1")
+
+
+@pytest.mark.slow
+def test_store_failure_after_its_host_was_killed_is_not_logged(caplog: pytest.LogCaptureFixture) -> None:
+    class Counter(Actor):
+        count = persistent(int)
+
+        @method
+        async def add(self) -> None:
+            self.count += 1
+
+    class FailingStore(MemoryStore):
+        async def commit(self, commit: Commit) -> int:
+            await asyncio.sleep(1)
+            raise StoreUnavailableError("timed out")
+
+    async def kill_during_commit() -> None:
+        async with ActorTestCluster([Counter], hosts=2, store=FailingStore()) as cluster:
+            call = asyncio.ensure_future(cluster.client.actor(Counter, "a").add())
+            await cluster.advance(100)
+            await cluster.kill(cluster.owner(Counter, "a"))
+            await cluster.advance(2000)
+            await asyncio.gather(call, return_exceptions=True)
+
+    asyncio.run(kill_during_commit())
+    gc.collect()
+    assert "never retrieved" not in caplog.text
