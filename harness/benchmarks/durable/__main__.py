@@ -1,13 +1,15 @@
-"""Compare durable actor calls with a row lock and a single UPDATE.
+"""Compare durable actor calls with a row lock, a single UPDATE and Restate.
 
 The row lock runs with asyncpg alone, and through SQLAlchemy's ORM (not on
 SQLite). Two workloads without state show the cost of a call itself.
+Restate runs beside the local PostgreSQL, if you supply its server. The final
+counts of callboard and Restate must equal their acknowledged writes.
 
 Starts a replica, a host and PostgreSQL with fsync. For `remote`, toxiproxy
 delays the database's responses by 2 ms. This process runs 64 callers. Each
 contender may use 10 connections. Runs alternate between the contenders, and
 the tables show medians. `spread` is the widest range of any contender's runs.
-CPU times cover the callers, PostgreSQL and, for callboard, host and replica.
+CPU times cover the callers and all processes that work for them.
 """
 
 from __future__ import annotations
@@ -34,8 +36,10 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from callboard.host import Router
 from harness.benchmarks.durable import actors
 from harness.benchmarks.durable.report import (
+    CONTENDERS,
     ORM_LOCK,
     OURS,
+    RESTATE,
     ROW_LOCK,
     UPDATE,
     Results,
@@ -43,6 +47,7 @@ from harness.benchmarks.durable.report import (
     plot_throughput,
     render_tables,
 )
+from harness.benchmarks.durable.restate_server import start_restate
 from harness.benchmarks.durable.workloads import (
     CONNECTIONS,
     INITIAL_ROWS,
@@ -50,6 +55,7 @@ from harness.benchmarks.durable.workloads import (
     WORKLOADS,
     Actors,
     Contender,
+    ObjectRuntime,
     OrmLock,
     RowLock,
     SingleUpdate,
@@ -130,16 +136,16 @@ def read_cpu_s(pid: int) -> float:
     return total_s
 
 
-async def run_once(
-    contender: Contender, workload: Workload, seconds: float, database: Database, processes: Mapping[str, int]
-) -> Run:
-    """Run a workload for `seconds`, and until the last call has returned. `processes` work for the callers."""
+async def run_once(contender: Contender, workload: Workload, seconds: float, database: Database) -> Run:
+    """Run a workload for `seconds`, and until the last call has returned."""
+    processes = contender.processes if isinstance(contender, ObjectRuntime) else database.processes
     latencies: list[float] = []
 
     async def call_repeatedly() -> None:
         while (now := time.perf_counter()) < started + seconds:
             key = str(random.randrange(workload.keys)) if workload.keys else f"new-{next(_new_keys)}"
-            await (contender.read(key) if random.random() < workload.read_share else contender.write(workload, key))
+            call = contender.read if random.random() < workload.read_share else contender.write
+            await call(workload, key)
             latencies.append(time.perf_counter() - now)
 
     commits, before = await database.count_commits(), {name: read_cpu_s(pid) for name, pid in processes.items()}
@@ -156,28 +162,34 @@ async def run_once(
 
 
 async def compare(
-    ours: Actors, workload: Workload, database: Database, processes: Mapping[str, int], *, runs: int, seconds: float
+    runtimes: Mapping[str, ObjectRuntime], workload: Workload, database: Database, *, runs: int, seconds: float
 ) -> dict[str, list[Run]]:
-    """Activate the actors, warm up, and return each contender's runs. `processes` are callboard's own."""
-    for first in range(0, workload.keys, 100):
-        await asyncio.gather(*(ours.write(workload, str(key)) for key in range(workload.keys)[first : first + 100]))
-    contenders = {OURS: ours, **(database.baselines if workload.is_durable else {})}
-
-    async def run(name: str, duration_s: float) -> Run:
-        used = {**database.processes, **(processes if name == OURS else {})}
-        return await run_once(contenders[name], workload, duration_s, database, used)
-
-    for name in contenders:
-        await run(name, seconds / 5)
+    """Warm up, measure, verify the final counts, and return each contender's runs."""
+    if not workload.is_durable:
+        runtimes = {OURS: runtimes[OURS]}
+    available = {**runtimes, **(database.baselines if workload.has_sql_baseline else {})}
+    contenders = {name: available[name] for name in CONTENDERS if name in available}
+    for runtime in runtimes.values():
+        await runtime.prepare(workload)
+    for contender in contenders.values():
+        await run_once(contender, workload, seconds / 5, database)
     measured: dict[str, list[Run]] = {name: [] for name in contenders}
     for number in range(runs):
         for name in reversed(contenders) if number % 2 else contenders:
-            measured[name].append(await run(name, seconds))
+            measured[name].append(await run_once(contenders[name], workload, seconds, database))
+    for runtime in runtimes.values():
+        await runtime.verify(workload)
     return measured
 
 
 async def measure(
-    directory: Path, databases: Sequence[str], workloads: Sequence[str], runs: int, seconds: float
+    directory: Path,
+    databases: Sequence[str],
+    workloads: Sequence[str],
+    *,
+    runs: int,
+    seconds: float,
+    restate: Path | None = None,
 ) -> dict[str, Results]:
     """Print the tables of each database that can be started, and return the results by its title."""
     console, measured = Console(highlight=False), dict[str, Results]()
@@ -191,11 +203,14 @@ async def measure(
                     continue
                 host = await start_host(stack, cluster, name, database, directory)
                 router = await stack.enter_async_context(Router(cluster=cluster.addresses[0], namespace=name))
-                ours, results = Actors(router.client), {}
-                own = {"host": host.pid, "replica": cluster.servers[0].pid}
+                processes = {**database.processes, "host": host.pid, "replica": cluster.servers[0].pid}
+                runtimes: dict[str, ObjectRuntime] = {OURS: Actors(router.client, processes)}
+                if restate is not None and name == "local":
+                    runtimes[RESTATE] = await start_restate(stack, restate, directory)
+                results = {}
                 for number, workload in enumerate((WORKLOADS[each] for each in workloads), 1):
                     click.echo(f"{name} [{number}/{len(workloads)}] {workload.title}", err=True)
-                    results[workload.title] = await compare(ours, workload, database, own, runs=runs, seconds=seconds)
+                    results[workload.title] = await compare(runtimes, workload, database, runs=runs, seconds=seconds)
                 measured[database.title] = results
                 console.print("", *render_tables(database.title, results))
     return measured
@@ -218,13 +233,26 @@ async def start_host(
 @click.option("-w", "--workload", "workloads", type=click.Choice(list(WORKLOADS)), multiple=True, help="Default: all.")
 @click.option("--runs", type=click.IntRange(1), default=5, show_default=True, help="For each contender and workload.")
 @click.option("--seconds", type=click.FloatRange(0.1), default=0.6, show_default=True, help="Duration of a run.")
-def main(databases: Sequence[str], workloads: Sequence[str], runs: int, seconds: float) -> None:
+@click.option(
+    "--restate",
+    envvar="RESTATE_SERVER",
+    show_envvar=True,
+    type=click.Path(exists=True, dir_okay=False, executable=True, resolve_path=True, path_type=Path),
+    help="Path to restate-server.",
+)
+def main(databases: Sequence[str], workloads: Sequence[str], runs: int, seconds: float, restate: Path | None) -> None:
     """Measure, print the tables and save the plot."""
     databases, workloads = databases or DATABASES, workloads or list(WORKLOADS)
     click.echo(f"Durable calls on {os.cpu_count()} cores: medians of {runs} alternating runs of {seconds:g} s")
-    measured = run_benchmark(lambda directory: measure(directory, databases, workloads, runs, seconds))
+    measured = run_benchmark(
+        lambda directory: measure(directory, databases, workloads, runs=runs, seconds=seconds, restate=restate)
+    )
     if not measured:
         raise click.ClickException("none of the selected databases could be started")
+    click.echo("The final counts equal the acknowledged writes.")
+    if not any(RESTATE in contenders for results in measured.values() for contenders in results.values()):
+        reason = "it needs a durable workload on the local PostgreSQL" if restate else "RESTATE_SERVER is not set"
+        click.echo(f"Restate: not run: {reason}")
     click.echo(f"Plot: {save_figure(plot_throughput(measured), 'throughput')}")
 
 

@@ -6,9 +6,15 @@ import asyncio
 import random
 import sys
 from dataclasses import dataclass, field
+from datetime import datetime, timedelta
 from pathlib import Path
 
+import msgspec
+
 from callboard.host import Actor, Host, PostgresStore, SqliteStore, method, persistent, run
+
+RECEIPTS = 1000
+KEEP_RECEIPTS = timedelta(hours=1)
 
 
 @dataclass
@@ -39,6 +45,30 @@ class Basket:
         return sum(line.quantity for line in self.lines)
 
 
+decode_basket = msgspec.msgpack.Decoder(Basket).decode
+
+
+@dataclass
+class Receipt:
+    """The result of a request, kept for its retries."""
+
+    result: int
+    expires: datetime
+
+
+@dataclass
+class Ledger:
+    """A counter, and its receipts by request id."""
+
+    value: int = 0
+    receipts: dict[str, Receipt] = field(default_factory=dict)
+
+
+def make_request_id() -> str:
+    """Return a new id, as long as a UUID."""
+    return random.randbytes(16).hex()
+
+
 class Echo(Actor):
     """An actor without state, which shows the cost of a call itself."""
 
@@ -65,11 +95,43 @@ class Counter(Actor):
         self.value += 1
         return self.value
 
+    @method
+    async def count(self) -> int:
+        """Return the value."""
+        return self.value
 
-class HotCounter(Counter):
+
+class BatchedCounter(Counter):
     """A counter whose queued calls share a commit."""
 
     batch_turns = True
+
+
+class Account(Actor):
+    """A counter that is safe to retry, as in spec/guide/retries.md. It starts with `RECEIPTS` earlier requests."""
+
+    ledger = persistent(Ledger)
+
+    @method
+    async def add(self, request_id: str) -> int:
+        """Increment the value unless this request already has, and return the result."""
+        ledger = self.ledger
+        now = self.context.now()
+        if not ledger.receipts:
+            ledger.receipts = {make_request_id(): Receipt(0, now + KEEP_RECEIPTS) for _ in range(RECEIPTS)}
+        if request_id in ledger.receipts:
+            return ledger.receipts[request_id].result
+        ledger.value += 1
+        ledger.receipts[request_id] = Receipt(ledger.value, now + KEEP_RECEIPTS)
+        for old_id, receipt in list(ledger.receipts.items()):
+            if receipt.expires < now:
+                del ledger.receipts[old_id]
+        return ledger.value
+
+    @method
+    async def count(self) -> int:
+        """Return the value."""
+        return self.ledger.value
 
 
 class Cart(Actor):
@@ -91,7 +153,7 @@ class Cart(Actor):
 async def serve(cluster: str, namespace: str, database: str) -> None:
     """Run a host with default settings."""
     store = PostgresStore(database) if database.startswith("postgresql:") else SqliteStore(Path(database))
-    actors = [Echo, Counter, HotCounter, Cart]
+    actors = [Echo, Counter, BatchedCounter, Account, Cart]
     async with Host(listen="127.0.0.1:0", cluster=cluster, namespace=namespace, actors=actors, store=store) as host:
         print("serving", flush=True)
         await host.serve_until_signal()

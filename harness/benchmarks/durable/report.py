@@ -13,7 +13,7 @@ from rich.table import Table
 from harness.benchmarks.plots import COLORS
 from harness.tools.documents import make_terminal_table
 
-CONTENDERS = OURS, ROW_LOCK, ORM_LOCK, UPDATE = "callboard", "row lock", "ORM lock", "UPDATE"
+CONTENDERS = OURS, ROW_LOCK, ORM_LOCK, UPDATE, RESTATE = "callboard", "row lock", "ORM lock", "UPDATE", "Restate"
 
 
 @frozen
@@ -25,7 +25,7 @@ class Run:
     p99_ms: float
     commits: float | None
     cpu_us: Mapping[str, float]
-    """By process: caller and database, and for callboard also host and replica."""
+    """By process: the caller, and the contender's own, such as database and host."""
 
 
 Results: TypeAlias = Mapping[str, Mapping[str, list[Run]]]
@@ -71,19 +71,19 @@ def render_tables(database: str, results: Results) -> list[Table]:
 
 def plot_throughput(databases: Mapping[str, Results]) -> Figure:
     """Draw one bar chart for each database."""
-    figure = Figure(figsize=(2 + 4 * len(databases), 6.5), layout="constrained")
+    figure = Figure(figsize=(2 + 4 * len(databases), 8.5), layout="constrained")
     panels = figure.subplots(1, len(databases), sharex=True, sharey=True, squeeze=False)[0]
     for axes, (database, results) in zip(panels, databases.items(), strict=True):
         for index, name in enumerate(CONTENDERS):
             found = {
-                row + 0.21 * (list(each).index(name) - (len(each) - 1) / 2): each[name]
+                row + 0.18 * (list(each).index(name) - (len(each) - 1) / 2): each[name]
                 for row, each in enumerate(results.values())
                 if name in each
             }
             if not (rates := [[run.calls_per_s for run in runs] for runs in found.values()]):
                 continue
             ranges = [[abs(end(each) - median(each)) for each in rates] for end in (min, max)]
-            bars = axes.barh([*found], list(map(median, rates)), 0.2, xerr=ranges, color=COLORS[index], label=name)
+            bars = axes.barh([*found], list(map(median, rates)), 0.17, xerr=ranges, color=COLORS[index], label=name)
             axes.bar_label(bars, fmt="{:,.0f}", padding=3, fontsize=8)
         axes.set_yticks(range(len(results)), list(results))
         axes.set_title(database, fontsize=10)
@@ -91,5 +91,5 @@ def plot_throughput(databases: Mapping[str, Results]) -> Figure:
         axes.margins(x=0.15)
         axes.spines[["top", "right"]].set_visible(False)
     panels[0].invert_yaxis()
-    figure.legend(*panels[0].get_legend_handles_labels(), loc="outside upper center", ncols=4, frameon=False)
+    figure.legend(*panels[0].get_legend_handles_labels(), loc="outside upper center", ncols=5, frameon=False)
     return figure

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import collections
 import random
 import sqlite3
-from collections.abc import Awaitable, Callable
+from abc import abstractmethod
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, Protocol
@@ -19,15 +21,25 @@ from typing_extensions import override
 
 from callboard.host import Client
 from callboard.util.permits import Permits
-from harness.benchmarks.durable.actors import Basket, Cart, Counter, Echo, HotCounter
+from harness.benchmarks.durable.actors import (
+    Account,
+    Basket,
+    BatchedCounter,
+    Cart,
+    Counter,
+    Echo,
+    decode_basket,
+    make_request_id,
+)
+from harness.cluster.processes import ProcessError
 
 # ruff: noqa: S608 - table names are constants
 
 CONNECTIONS = 10
 """The default of `PostgresStore`."""
 KEYS = 1000
+CALLERS = 64
 TABLES = "CREATE TABLE counter (id TEXT PRIMARY KEY, v BIGINT); CREATE TABLE cart (id TEXT PRIMARY KEY, v BYTEA);"
-_decode_basket = msgspec.msgpack.Decoder(Basket).decode
 
 
 @frozen
@@ -35,31 +47,38 @@ class Workload:
     """Closed-loop callers that choose uniformly among `keys` keys. With 0 keys, each call creates a new one."""
 
     title: str
-    actor: type[Counter | Cart | Echo]
+    actor: type[Counter | Account | Cart | Echo]
     keys: int = KEYS
     read_share: float = 0
-    callers: int = 64
+    callers: int = CALLERS
     call: Callable[[Any], Awaitable[object]] = lambda actor: actor.add()
     """Makes a call that is not a read, given the actor's proxy."""
 
     @property
     def is_durable(self) -> bool:
-        """Whether the calls use the database, and so have an equivalent in SQL."""
+        """Whether the calls use the database."""
         return self.actor is not Echo
 
     @property
+    def has_sql_baseline(self) -> bool:
+        """Whether a call has an equivalent that uses one SQL row."""
+        return self.actor not in {Echo, Account}
+
+    @property
     def table(self) -> str:
-        """The SQL table that the baselines use."""
+        """The name of the SQL table, and of Restate's virtual object."""
         return "cart" if self.actor is Cart else "counter"
 
 
 WORKLOADS = {
-    "hot": Workload("one hot actor", HotCounter, keys=1),
+    "hot": Workload("one hot actor", Counter, keys=1),
+    "batched": Workload("hot, batched", BatchedCounter, keys=1),
     "counters": Workload("1,000 counters", Counter),
     "carts": Workload("1,000 carts", Cart),
     "reads": Workload("90% reads", Cart, read_share=0.9),
     "cold": Workload("cold actors", Counter, keys=0),
     "single": Workload("single caller", Counter, callers=1),
+    "ids": Workload("request ids", Account, keys=50, call=lambda actor: actor.add(make_request_id())),
     "stateless": Workload("stateless", Echo, call=lambda actor: actor.echo(1)),
     "awaiting": Workload("with an await", Echo, call=lambda actor: actor.pause(1)),
 }
@@ -69,7 +88,7 @@ def _add(table: str, stored: Any) -> int | bytes:
     """Apply the actor's `add` to a column value, which is None for a new row."""
     if table == "counter":
         return int(stored or 0) + 1
-    basket = _decode_basket(stored) if stored else Basket()
+    basket = decode_basket(stored) if stored else Basket()
     basket.add()
     return msgspec.msgpack.encode(basket)
 
@@ -83,23 +102,75 @@ class Contender(Protocol):
     async def write(self, workload: Workload, key: str) -> None:
         """Add to a counter or cart, durably."""
 
-    async def read(self, key: str) -> int:
-        """Count the items of a cart."""
+    async def read(self, workload: Workload, key: str) -> int:
+        """Count the items of a cart. An `ObjectRuntime` can also read counters."""
 
 
-@frozen
-class Actors(Contender):
-    """Calls a host in another process, which uses the database."""
+async def _for_each(keys: Iterable[str], call: Callable[[str], Awaitable[None]], callers: int) -> None:
+    remaining = iter(keys)
 
-    client: Client
+    async def call_remaining() -> None:
+        for key in remaining:
+            await call(key)
+
+    await asyncio.gather(*(call_remaining() for _ in range(callers)))
+
+
+class ObjectRuntime(Contender):
+    """A system of stateful objects, whose final counts are verified.
+
+    Attributes:
+        processes: The ids of the processes that work for the callers, by role.
+    """
+
+    def __init__(self, processes: Mapping[str, int]) -> None:
+        self.processes = processes
+        self._acknowledged = collections.Counter[tuple[type, str]]()
+        self._unverified: set[str] = set()
+
+    @abstractmethod
+    async def _add(self, workload: Workload, key: str) -> None: ...
 
     @override
     async def write(self, workload: Workload, key: str) -> None:
-        await workload.call(self.client.actor(workload.actor, key))
+        await self._add(workload, key)
+        if workload.is_durable:
+            self._acknowledged[workload.actor, key] += 1
+            self._unverified.add(key)
+
+    async def prepare(self, workload: Workload) -> None:
+        """Create or activate the workload's objects."""
+        await _for_each(map(str, range(workload.keys)), lambda key: self.write(workload, key), CALLERS)
+
+    async def verify(self, workload: Workload) -> None:
+        """Read each object that the workload wrote. Raises ProcessError if it lost or repeated a write."""
+
+        async def verify_one(key: str) -> None:
+            count = await self.read(workload, key)
+            expected = self._acknowledged[workload.actor, key]
+            if count != expected:
+                subject = f"{type(self).__name__}, {workload.title}"
+                raise ProcessError(f"{subject}: key {key} has the count {count} after {expected} acknowledged writes")
+
+        await _for_each(self._unverified, verify_one, CALLERS)
+        self._unverified.clear()
+
+
+class Actors(ObjectRuntime):
+    """Calls a host in another process, which uses the database."""
+
+    def __init__(self, client: Client, processes: Mapping[str, int]) -> None:
+        super().__init__(processes)
+        self._client = client
 
     @override
-    async def read(self, key: str) -> int:
-        return await self.client.actor(Cart, key).count()
+    async def _add(self, workload: Workload, key: str) -> None:
+        await workload.call(self._client.actor(workload.actor, key))
+
+    @override
+    async def read(self, workload: Workload, key: str) -> int:
+        actor: Any = self._client.actor(workload.actor, key)
+        return int(await actor.count())
 
 
 class RowLock(Contender):
@@ -126,11 +197,11 @@ class RowLock(Contender):
             await connection.execute(f"UPDATE {table} SET v = $2 WHERE id = $1", key, _add(table, stored))
 
     @override
-    async def read(self, key: str) -> int:
+    async def read(self, workload: Workload, key: str) -> int:
         await self._queue.acquire()
         stored = await self._pool.fetchval("SELECT v FROM cart WHERE id = $1", key)
         self._queue.release()
-        return _decode_basket(stored).count()
+        return decode_basket(stored).count()
 
 
 class _Row(DeclarativeBase):
@@ -164,9 +235,9 @@ class OrmLock(Contender):
             row.v = _add(workload.table, row.v)
 
     @override
-    async def read(self, key: str) -> int:
+    async def read(self, workload: Workload, key: str) -> int:
         async with self._queue.reserve(), self._sessions() as session:
-            return _decode_basket((await session.get_one(_CartRow, key)).v).count()
+            return decode_basket((await session.get_one(_CartRow, key)).v).count()
 
 
 class SingleUpdate(RowLock):
@@ -198,9 +269,9 @@ class SqliteLock(Contender):
         await asyncio.get_running_loop().run_in_executor(self._thread, self._update, workload.table, key)
 
     @override
-    async def read(self, key: str) -> int:
+    async def read(self, workload: Workload, key: str) -> int:
         stored = await asyncio.get_running_loop().run_in_executor(self._thread, self._select, "cart", key)
-        return _decode_basket(stored).count()
+        return decode_basket(stored).count()
 
     def _select(self, table: str, key: str) -> Any:
         row = self._file.execute(f"SELECT v FROM {table} WHERE id = ?", (key,)).fetchone()

@@ -10,10 +10,11 @@ from pathlib import Path
 import pytest
 from rich.progress import Progress
 
+from callboard.testing import ActorTestCluster
 from harness.benchmarks import calls, engines, hosts, slots
 from harness.benchmarks.overload import measure as overload
 from harness.cluster.postgres import find_postgres
-from harness.cluster.processes import Cluster
+from harness.cluster.processes import Cluster, ProcessError
 
 
 @pytest.mark.slow
@@ -64,6 +65,22 @@ async def test_durable_calls_share_commits(tmp_path: Path) -> None:
     assert ours.cpu_us.keys() - orm.cpu_us.keys() == {"host", "replica"}
     assert list(postgres["with an await"]) == ["callboard"]
     assert len(plot_throughput(measured).axes) == 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["hot", "batched", "ids"])
+async def test_durable_benchmark_notices_a_wrong_count(name: str) -> None:
+    from harness.benchmarks.durable.workloads import WORKLOADS, Actors
+
+    workload = WORKLOADS[name]
+    async with ActorTestCluster([workload.actor]) as cluster:
+        ours = Actors(cluster.client, {})
+        await ours.write(workload, "0")
+        await ours.verify(workload)
+        await ours.write(workload, "0")
+        await workload.call(cluster.client.actor(workload.actor, "0"))  # as if the write had been repeated
+        with pytest.raises(ProcessError, match="key 0 has the count 3 after 2 acknowledged writes"):
+            await ours.verify(workload)
 
 
 def test_slot_benchmark_shows_deltas_smaller_than_full_tables() -> None:
