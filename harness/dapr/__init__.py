@@ -5,5 +5,5 @@
 * `checks`: invariants over the orders that sidecars receive.
 * `shell`: the I/O layer, which connects the state machine to streams.
 
-Applications, actor calls, reminders, mTLS and app health are not simulated.
+Applications, actor calls, reminders, mTLS and app health are not simulated. `daprd` runs real sidecars instead.
 """

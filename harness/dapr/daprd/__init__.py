@@ -1,0 +1,1 @@
+"""Checks with real Dapr sidecars, whose binaries the user supplies."""
