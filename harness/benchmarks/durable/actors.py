@@ -84,7 +84,16 @@ class Echo(Actor):
         return value
 
 
-class Counter(Actor):
+class Durable(Actor):
+    """The base class of the actors with state."""
+
+    @method
+    async def unload(self) -> None:
+        """End the activation, so that the next call shows what is stored."""
+        self.context.deactivate()
+
+
+class Counter(Durable):
     """A durable counter."""
 
     value = persistent(int)
@@ -107,7 +116,7 @@ class BatchedCounter(Counter):
     batch_turns = True
 
 
-class Account(Actor):
+class Account(Durable):
     """A counter that is safe to retry, as in spec/guide/retries.md. It starts with `RECEIPTS` earlier requests."""
 
     ledger = persistent(Ledger)
@@ -134,7 +143,7 @@ class Account(Actor):
         return self.ledger.value
 
 
-class Cart(Actor):
+class Cart(Durable):
     """A durable shopping cart."""
 
     basket = persistent(Basket)

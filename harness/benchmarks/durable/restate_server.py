@@ -15,7 +15,6 @@ from pathlib import Path
 import aiohttp
 from typing_extensions import override
 
-from harness.benchmarks.durable.actors import Account, make_request_id
 from harness.benchmarks.durable.workloads import ObjectRuntime, Workload
 from harness.cluster.processes import HOST, PortLease, Process, wait_until
 
@@ -29,8 +28,8 @@ class Restate(ObjectRuntime):
         self._url = url
 
     @override
-    async def _add(self, workload: Workload, key: str) -> None:
-        headers = {"idempotency-key": make_request_id()} if workload.actor is Account else {}
+    async def _add(self, workload: Workload, key: str, request_id: str) -> None:
+        headers = {"idempotency-key": request_id} if request_id else {}
         await self._call(workload, key, "add", headers)
 
     @override

@@ -78,7 +78,7 @@ WORKLOADS = {
     "reads": Workload("90% reads", Cart, read_share=0.9),
     "cold": Workload("cold actors", Counter, keys=0),
     "single": Workload("single caller", Counter, callers=1),
-    "ids": Workload("request ids", Account, keys=50, call=lambda actor: actor.add(make_request_id())),
+    "ids": Workload("request ids", Account, keys=50),
     "stateless": Workload("stateless", Echo, call=lambda actor: actor.echo(1)),
     "awaiting": Workload("with an await", Echo, call=lambda actor: actor.pause(1)),
 }
@@ -126,17 +126,22 @@ class ObjectRuntime(Contender):
     def __init__(self, processes: Mapping[str, int]) -> None:
         self.processes = processes
         self._acknowledged = collections.Counter[tuple[type, str]]()
-        self._unverified: set[str] = set()
+        self._unverified: dict[str, str] = {}
+        """The keys written since the last `verify`, each with its last request id, if any."""
 
     @abstractmethod
-    async def _add(self, workload: Workload, key: str) -> None: ...
+    async def _add(self, workload: Workload, key: str, request_id: str) -> None: ...
+
+    async def _unload(self, workload: Workload, key: str) -> None:
+        """Drop the worker's copy of an object's state, if it keeps one between calls."""
 
     @override
     async def write(self, workload: Workload, key: str) -> None:
-        await self._add(workload, key)
+        request_id = make_request_id() if workload.actor is Account else ""
+        await self._add(workload, key, request_id)
         if workload.is_durable:
             self._acknowledged[workload.actor, key] += 1
-            self._unverified.add(key)
+            self._unverified[key] = request_id
 
     async def prepare(self, workload: Workload) -> None:
         """Create or activate the workload's objects."""
@@ -146,6 +151,9 @@ class ObjectRuntime(Contender):
         """Read each object that the workload wrote. Raises ProcessError if it lost or repeated a write."""
 
         async def verify_one(key: str) -> None:
+            await self._unload(workload, key)
+            if request_id := self._unverified[key]:
+                await self._add(workload, key, request_id)  # a retry, which must not count
             count = await self.read(workload, key)
             expected = self._acknowledged[workload.actor, key]
             if count != expected:
@@ -164,8 +172,14 @@ class Actors(ObjectRuntime):
         self._client = client
 
     @override
-    async def _add(self, workload: Workload, key: str) -> None:
-        await workload.call(self._client.actor(workload.actor, key))
+    async def _add(self, workload: Workload, key: str, request_id: str) -> None:
+        actor: Any = self._client.actor(workload.actor, key)
+        await (actor.add(request_id) if request_id else workload.call(actor))
+
+    @override
+    async def _unload(self, workload: Workload, key: str) -> None:
+        actor: Any = self._client.actor(workload.actor, key)
+        await actor.unload()
 
     @override
     async def read(self, workload: Workload, key: str) -> int:

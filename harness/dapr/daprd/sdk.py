@@ -248,7 +248,8 @@ async def run_reconnect(daprd: Path, scheduler_binary: Path, deployment: Deploym
     actions: dict[str, Callable[[], Awaitable[None]]] = {"lock": pod.disconnect_worker, "unlock": pod.connect_worker}
     leader = await deployment.leader()
     # The neighbor stays, because the round for its departure would repair the defect.
-    deployment.stack.callback(asyncio.create_task(_join_slowly(leader.address, actions)).cancel)
+    neighbor = asyncio.create_task(_join_slowly(leader.address, actions))
+    deployment.stack.callback(neighbor.cancel)
     await wait_until(lambda: not actions, deadline_s=DEADLINE_S, what="the neighbor's round")
 
     has_completed = False
@@ -260,3 +261,6 @@ async def run_reconnect(daprd: Path, scheduler_binary: Path, deployment: Deploym
     if has_completed != completes:
         outcome = "completed despite the seeded bug" if has_completed else f"was still pending after {PENDING_S:g} s"
         raise ProcessError(f"the workflow {outcome}")
+    # If that round lets the workflow complete, nothing but the missing unlock was wrong.
+    neighbor.cancel()
+    await pod.await_workflow(2)

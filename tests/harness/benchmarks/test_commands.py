@@ -78,7 +78,7 @@ async def test_durable_benchmark_notices_a_wrong_count(name: str) -> None:
         await ours.write(workload, "0")
         await ours.verify(workload)
         await ours.write(workload, "0")
-        await workload.call(cluster.client.actor(workload.actor, "0"))  # as if the write had been repeated
+        await Actors(cluster.client, {}).write(workload, "0")  # as if the write had been repeated
         with pytest.raises(ProcessError, match="key 0 has the count 3 after 2 acknowledged writes"):
             await ours.verify(workload)
 
