@@ -51,13 +51,24 @@ PATIENT = HandoffSettings(lease_ms=600_000, drain_ms=100, tick_ms=50, failure_ti
 TIMEOUT = "--timeout=1m"
 
 
+class Meter(Actor):
+    """An actor that no host serves, so that messages to it stay pending."""
+
+    @method
+    async def count(self) -> None:
+        """Do nothing."""
+
+
 class Lamp(Actor):
-    """An actor with a reminder for `actor show`, and an endless turn for `cancel`."""
+    """An actor with a reminder and a message for `actor show`, and an endless turn for `cancel`."""
+
+    sends_messages = True
 
     @method
     async def switch(self) -> None:
-        """Set the reminder."""
+        """Set the reminder, and send the message."""
         await self.context.remind("off", due_ms=3_600_000)
+        await self.context.send(Meter, "a").count()
 
     @method
     async def glow(self) -> AsyncGenerator[bool, None]:

@@ -148,7 +148,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Replica {{ $labels.instance }} keeps retrying a failing operation. Run `callboard doctor`.
-      - alert: CallboardScheduledWorkFails # reminders and owned keys have no caller that would see an error
+      - alert: CallboardScheduledWorkFails # reminders, messages and owned keys have no caller that would see an error
         expr: callboard_namespace_failing_work{job="callboard"} > 0
         for: 2m
         labels: {severity: warning}

@@ -20,6 +20,7 @@ from attrs import evolve
 from callboard.host import Actor, ActorKey, Commit, MemoryStore, PostgresStore, SqliteStore, method, persistent
 from callboard.host.actor.state import MARK
 from callboard.host.serialization.encoding import encode
+from callboard.host.stores.messages import Message, build_row, number_row
 from callboard.transport.identity import ClientIdentity, HostIdentity, Identity, OperatorIdentity
 from harness.cluster.certificates import CertificateAuthority, replica_identity
 from harness.cluster.postgres import PgBouncer, PostgresServer
@@ -276,3 +277,24 @@ async def test_call_needs_client_certificate(tmp_path: Path) -> None:
         assert host._runtime.stats.turns == 0
         assert await call(ca, ClientIdentity("shop", "ada"), "--timeout=1m") == 0
     assert "needs all of" in await fail("call", "T", "a", "add", f"--tls-ca-file={tls.ca}", code=2)
+
+
+@both_stores
+async def test_a_stuck_message_is_shown_and_can_be_dropped(location: str) -> None:
+    key = ActorKey("default", "Order", "17")
+    message = Message("Stock", "tea", "reserve", encode({"pieces": 3}), "KeyError: [tea]")
+    rows = [number_row(build_row(key, message, f"m{index}", 0), 0, index) for index in range(3)]
+    rows[2] = evolve(rows[2], payload=b"corrupt")
+    store = create_store(location)
+    await store.open()
+    await store.commit(Commit(key, expected_version=0, fence=0, messages=tuple(rows)))
+    await store.close()
+    shown = (await run("actor", "show", "Order", "17")).stdout
+    for text in ("m0", "Stock/tea", "reserve", '{"pieces": 3}', "1970-01-01", "KeyError: [tea]", "1 more", "decode"):
+        assert text in shown
+    assert (await run("actor", "drop-message", "Order", "17", "m1")).exit_code, "it was not confirmed"
+    for name in ("m0", "m2"):
+        assert (await run("actor", "drop-message", "Order", "17", name, "--yes")).exit_code == 0
+    assert "has no pending message m0" in await fail("drop-message", "Order", "17", "m0", "--yes")
+    left = await read("show", "Order", "17")
+    assert (left["reminders"], [each["id"] for each in left["messages"]]) == ([], ["m1"])

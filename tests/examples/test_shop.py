@@ -62,11 +62,14 @@ async def test_order_completes_after_crash_at_any_step(shop: ModuleType, monkeyp
             name = next(name for name in map(str, count(100 * number)) if cluster.owner(shop.Order, name) not in others)
             order = asyncio.ensure_future(cluster.client.actor(shop.Order, name).place("alice", "tea", 2))
             await reached.wait()
+            if step == "settle":  # the order does not wait for this message
+                assert await order == "paid"
             await cluster.kill(cluster.owner(shop.Order, name))
             held.clear()
             resume.set()
-            with pytest.raises(OutcomeUnknownError):
-                await order
+            if step != "settle":
+                with pytest.raises(OutcomeUnknownError):
+                    await order
             await cluster.add_host()
             await cluster.advance(5 * shop.RESUME_MS)  # the reminder must finish the order without a new call
             assert await stock.deliver(0, 250) == 10 - 2 * number

@@ -126,6 +126,7 @@ class Purchase:
 class Order(Actor):
     """A saga that reserves stock and then charges the account. If either is insufficient, neither changes."""
 
+    sends_messages = True
     purchase = persistent(Purchase)
 
     @method
@@ -143,20 +144,22 @@ class Order(Actor):
 
     async def on_reminder(self, name: str, payload: bytes) -> None:
         """Resume an interrupted order. If this fails, the host retries with backoff."""
-        if self.purchase.status:
-            await self._resume()
+        await self._resume()
 
     async def _resume(self) -> None:
-        """Run the remaining steps. Each is idempotent, so repeating it after a crash is safe."""
-        order, purchase = self.context.actor_id, self.purchase
+        """Finish a placed order. Each call is idempotent, so repeating it after a crash is safe."""
+        order = self.context.actor_id
+        purchase = self.purchase
+        if purchase.status != "placed":
+            return
         stock = self.context.actor(Stock, purchase.article)
-        if purchase.status == "placed":
-            cents = await stock.reserve(order, purchase.pieces)
-            account = self.context.actor(Account, purchase.customer)
-            paid = cents is not None and await account.book(f"order {order}", -cents)
-            purchase.status = "paid" if paid else "refused"
-            await self.context.save_state()
-        await stock.settle(order, sold=purchase.status == "paid")
+        cents = await stock.reserve(order, purchase.pieces)
+        if cents is not None and await self.context.actor(Account, purchase.customer).book(f"order {order}", -cents):
+            purchase.status = "paid"  # stored together with the message, so the customer need not wait for shipping
+            await self.context.send(Stock, purchase.article).settle(order, sold=True)
+        else:
+            purchase.status = "refused"
+            await stock.settle(order, sold=False)  # a call, because the next order could overtake a message
 
 
 router = SyncRouter()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from typing import Any
 
 import pytest
 from attrs import evolve
@@ -25,12 +26,15 @@ from callboard.host import (
 )
 from callboard.host.stores.base import (
     ID_BYTES_MAX,
+    MESSAGES_PER_ACTOR_MAX,
     PAGE_MAX,
     REMINDER_PAYLOAD_BYTES_MAX,
     REMINDERS_PER_ACTOR_MAX,
     VALUE_BYTES_MAX,
+    MessageId,
     compute_positions,
 )
+from callboard.host.stores.messages import Message, build_row, get_queue, number_row
 
 Connect = Callable[[], Awaitable[StateStore]]
 StoreScenario = Callable[[Connect], Awaitable[None]]
@@ -400,6 +404,46 @@ async def read_all_pages(store: StateStore, query: ReminderQuery) -> list[Remind
         after = page[-1].place
 
 
+def make_messages(receiver: str, version: int, count: int) -> tuple[Reminder, ...]:
+    message = Message("Cart", receiver, "add", b"")
+    return tuple(number_row(build_row(BOB, message, f"{version}.{index}", 0), version, index) for index in range(count))
+
+
+async def messages_are_deleted_once_by_their_receiver(connect: Connect) -> None:
+    store: Any = await connect()
+    first, second = make_messages("alice", 0, 2)
+    queue = get_queue(first.name)
+    await store.commit(Commit(BOB, b"paid", expected_version=0, fence=0, messages=(first, second)))
+    (other,) = make_messages("carol", 1, 1)
+    assert await store.load_message(BOB, get_queue(other.name)) is None
+    await store.commit(Commit(BOB, expected_version=1, fence=0, delete=True, messages=(other,)))
+    await store.update_message(evolve(first, attempts=1))
+    await store.update_message(evolve(first, attempts=2, token="another"))
+    assert await store.load_message(BOB, queue) == evolve(first, attempts=1)
+
+    receipt = Commit(KEY, b"once", expected_version=0, fence=0, delivered=MessageId(BOB, first.name, first.token))
+    with pytest.raises(VersionConflictError, match="has version"):
+        await store.commit(evolve(receipt, expected_version=5))
+    await store.commit(receipt)
+    await store.update_message(first)  # a late write must not bring it back
+    with pytest.raises(VersionConflictError, match="could not delete its message"):
+        await store.commit(evolve(receipt, value=b"twice", expected_version=1))
+    assert (await store.load(KEY, 0), await store.load_message(BOB, queue)) == (Stored(b"once", 1), second)
+    await store.commit(evolve(receipt, expected_version=1, delivered=MessageId(BOB, second.name, second.token)))
+    assert (await store.load_message(BOB, queue), await store.load_message(BOB, get_queue(other.name))) == (None, other)
+
+
+async def messages_are_bounded_apart_from_reminders(connect: Connect) -> None:
+    store = await connect()
+    rows = make_messages("bob", 0, MESSAGES_PER_ACTOR_MAX)
+    await store.commit(Commit(BOB, expected_version=0, fence=0, messages=rows))
+    assert await store.save_reminder(Reminder(BOB, "expire", DUE_MS, None, b"", "t"), fence=0)
+    one_more = Commit(BOB, b"more", expected_version=1, fence=0, messages=make_messages("alice", 1, 1))
+    with pytest.raises(StoreError, match="bob would have more than 1000 undelivered messages"):
+        await store.commit(one_more)
+    assert await store.commit(evolve(one_more, delivered=MessageId(BOB, rows[0].name, rows[0].token))) == 2
+
+
 SCENARIOS: tuple[StoreScenario, ...] = (
     values_have_versions,
     commits_are_atomic,
@@ -413,6 +457,8 @@ SCENARIOS: tuple[StoreScenario, ...] = (
     reminders_are_bounded,
     reminder_writes_compare_tokens,
     reminders_are_paginated,
+    messages_are_deleted_once_by_their_receiver,
+    messages_are_bounded_apart_from_reminders,
     deleted_actors_stay_deleted,
     actors_are_paginated,
     concurrent_writers_lose_no_update,

@@ -552,10 +552,13 @@ def _check_reported_problems(found: DiagnosticReport) -> Iterator[Finding]:
         for problem in host.health.problems
     ]
     for problem in (found.handoff.problems if found.handoff is not None else ()) or direct[:FINDINGS_MAX]:
-        yield Finding(
-            f"{problem[0].upper()}{problem[1:]}.",
-            "Look for the cause in the log of that host or, after a crash, of the lost hosts.",
-        )
+        remedy = "Look for the cause in the log of that host or, after a crash, of the lost hosts."
+        if ": message" in problem:
+            remedy = (
+                "`callboard actor show TYPE ID` of the sender has the error, and the receiver's host logs any "
+                "traceback. Fix the cause, or use `callboard actor drop-message`."
+            )
+        yield Finding(f"{problem[0].upper()}{problem[1:]}.", remedy)
 
 
 def _check_store_copies(found: DiagnosticReport) -> Iterator[Finding]:

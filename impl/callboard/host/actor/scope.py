@@ -26,12 +26,14 @@ class Scope:
     failed: bool = False
     merged: bool = False
     """The background task ended before its parent committed, so whatever it left running belongs to the parent."""
+    is_subscription: bool = False
+    """The method is an interleaving stream."""
     deletes: bool = False
     """The actor is deleted when this scope commits."""
     state_at_delete: bytes = b""
     """The encoded persistent attribute when the deletion was requested."""
     writes_at_delete: int = 0
-    """How many reminders and raw states the activation had written by then."""
+    """How many reminders, messages and raw states the activation had written by then."""
     undo: dict[object, Callable[[], None]] = field(factory=dict)
     """Reverts the timer changes and task starts since the last commit, by timer name or task."""
 

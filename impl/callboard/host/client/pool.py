@@ -87,7 +87,7 @@ class ConnectionPool:
                 self._record_unreachable(owner, error.text)
             if error.code in MISMATCHES or error.failure is ConnectFailure.WRONG_IDENTITY:
                 self._mismatches.report(owner.address, error.text)
-            raise _convert_status(error, owner) from None
+            raise _convert_status(error, owner, is_gone=owner in self._gone) from None
         if self._unreached:
             self._unreached.pop(owner, None)
         if reply.HasField("failure"):
@@ -163,12 +163,14 @@ class ConnectionPool:
         await asyncio.gather(*(stream.close(grace_ms) for stream in list(self._open)))
 
 
-def _convert_status(error: StatusError, owner: HostEntry) -> CallError:
+def _convert_status(error: StatusError, owner: HostEntry, *, is_gone: bool) -> CallError:
     """Return the error for a call that ended with a gRPC status instead of the host's reply."""
     host = f"host {owner.name} at {owner.address}"
     if error.code in REJECTIONS:
         return BadCallError(f"{host} rejected the call: {error.text}")
     if error.sent:
         lost = f"the connection to {host} broke" if error.code is Code.UNAVAILABLE else f"{host}: {error.text}"
-        return OutcomeUnknownError(f"{lost}. The method may or may not have run")
+        unknown = OutcomeUnknownError(f"{lost}. The method may or may not have run")
+        unknown._lost_host = is_gone or error.code is not Code.DEADLINE_EXCEEDED  # noqa: SLF001
+        return unknown
     return NotServedError(f"{host} cannot be reached: {error.text}")

@@ -58,7 +58,10 @@ def shorten_for_drift(duration_ms: int, rate_error_ppm: int) -> int:
 
 @frozen(kw_only=True)
 class ReminderSettings:
-    """Settings for delivering reminders.
+    """Settings for delivering reminders and messages.
+
+    Messages have limits of their own, with the same values, for each type of receiver. There, `loaded_max` counts
+    pairs of sender and receiver.
 
     Attributes:
         loaded_max: How many reminders are kept in memory. The rest wait for a later scan.
@@ -85,6 +88,10 @@ class ReminderSettings:
     def __attrs_post_init__(self) -> None:
         counts = ("page", "loaded_max", "deliveries_max", "accesses_max")
         check_numbers(self, above_0=("scan_ms", "retry_ms", *counts))
+
+    def compute_backoff_ms(self, failures: int) -> int:
+        """Return the redelivery delay after `failures` consecutive failures."""
+        return min(self.retry_ms << min(failures - 1, 16), self.retry_max_ms)
 
     def compute_crash_backoff_ms(self, attempts: int) -> int:
         """Return the redelivery delay after `attempts` consecutive deliveries were lost with their hosts."""
