@@ -78,7 +78,8 @@ class RunReport:
             ValueError: The schedule or history is unreadable.
         """
         schedule, history = load_schedule(directory / SCHEDULE), load(directory / HISTORY)
-        results, stale_reads = run_checkers(history, schedule.policy), schedule.policy is Policy.EVENTUAL
+        results = run_checkers(history, schedule.policy, has_transfers=schedule.has_transfers)
+        stale_reads = schedule.policy is Policy.EVENTUAL
         return cls(
             directory,
             schedule,

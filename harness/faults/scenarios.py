@@ -379,6 +379,13 @@ CONTROLS = (
     ),
     control("keys_move_before_functions_return", ("single_key_owner",), 4, on("hosts", "restart", "h1", 0.5, 1)),
     control("only_the_first_grant_starts_keys", ("keys_run",), 9, on("hosts", "kill", "h1,h2", 0.5, 8)),
+    *(
+        evolve(control(bug, ("transfers",), 3), has_transfers=True, store="postgres", finding=finding)
+        for bug, finding in (
+            ("messages_of_a_turn_are_reversed", "received"),
+            ("messages_cannot_send_messages", "add up"),
+        )
+    ),
     control("saves_are_dropped", ("saves",), 2),
     *(
         evolve(

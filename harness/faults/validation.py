@@ -49,9 +49,11 @@ def _check_cluster(schedule: Schedule) -> None:
     if schedule.policy is Policy.BARRIER and (schedule.web_server or schedule.store != "sqlite"):
         given = f"web_server {schedule.web_server!r}" if schedule.web_server else f"store {schedule.store!r}"
         raise ValueError(f"{given} does not apply to policy barrier, whose sidecars run no actors")
+    if schedule.has_transfers and schedule.policy is not Policy.EXCLUSIVE:
+        raise ValueError(f"has_transfers is true, but policy {schedule.policy} has no messages")
     for field in ("expect", "require"):
         for name in getattr(schedule, field):
-            _check_choice(field, name, list_checkers(schedule.policy))
+            _check_choice(field, name, list_checkers(schedule.policy, has_transfers=schedule.has_transfers))
     if schedule.finding and not schedule.expect:
         raise ValueError(f"finding {schedule.finding!r} needs a checker in expect")
 

@@ -14,6 +14,7 @@ from harness.checkers import (
     processes,
     recovery,
     tables,
+    transfers,
 )
 from harness.checkers.history import History
 from harness.checkers.verdict import CheckResult
@@ -42,6 +43,7 @@ MEANING = {
     "lease_check": "no host accesses the store without a lease",
     "single_key_owner": "no two hosts with leases run one owned key",
     "keys_run": "after the heal, owned keys run without a caller",
+    "transfers": "messages conserve money, and keep the order of each pair",
     "barrier_order": "sidecars receive lock, update and unlock in order",
     "tables": "a version is the same table everywhere, and versions only rise",
     "replicas": "replicas agree, and never forget a vote",
@@ -54,7 +56,9 @@ MEANING = {
 """The property that each checker verifies."""
 
 
-def run_checkers(history: History, policy: Policy = Policy.EXCLUSIVE) -> list[CheckResult]:
+def run_checkers(
+    history: History, policy: Policy = Policy.EXCLUSIVE, *, has_transfers: bool = False
+) -> list[CheckResult]:
     """Return the verdicts on everything that `policy` guarantees, HEADLINE first."""
     results = [
         membership.check_membership(history, SEARCH_LIMIT_S),
@@ -81,6 +85,8 @@ def run_checkers(history: History, policy: Policy = Policy.EXCLUSIVE) -> list[Ch
             owned_keys.check_single_owner(history),
             owned_keys.check_keys_run(history),
         ]
+    if has_transfers:
+        results.append(transfers.check_transfers(history))
     return [
         *results,
         tables.check_tables(history),
@@ -92,6 +98,6 @@ def run_checkers(history: History, policy: Policy = Policy.EXCLUSIVE) -> list[Ch
     ]
 
 
-def list_checkers(policy: Policy) -> list[str]:
+def list_checkers(policy: Policy, *, has_transfers: bool = False) -> list[str]:
     """Return the names of the checkers that apply to a policy."""
-    return [result.checker for result in run_checkers(History(), policy)]
+    return [result.checker for result in run_checkers(History(), policy, has_transfers=has_transfers)]

@@ -10,6 +10,7 @@
     drains      automatic drains of faulty hosts
     balancing   slot swaps and the balancer
     actors      the actor runtime
+    messages    durable messages
     owned       functions that own keys
     client      clients and routers
     stores      state stores and their ownership
@@ -42,6 +43,7 @@ from harness.seeded_bugs import (
     host_rules,
     local,
     membership,
+    messages,
     owned,
     repetition,
     resources,
@@ -66,6 +68,7 @@ PARTS = (
     drains,
     balancing,
     actors,
+    messages,
     owned,
     client,
     stores,

@@ -89,6 +89,7 @@ class Totals:
             "quiet runs": {kind.value: sum(each.quiet == kind for each in results) for kind in QuietKind},
             "goals": {goal: rare[goal] for goal in list_goals(embedded=self.embedded)},
             "never met": [goal for goal in list_goals(embedded=self.embedded) if not rare[goal]],
+            "messages": sum(each.messages for each in results),
             "owner_changes": sum(each.owner_changes for each in results),
             "leader_changes": sum(each.leader_changes for each in results),
             "settled_ms": {"p50": settled[len(settled) // 2], "max": settled[-1]} if settled else {},

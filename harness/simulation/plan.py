@@ -77,6 +77,8 @@ class Plan:
     """See `Perturbations` for this and `delay_ms`. Cancellations occur only in the fault phase."""
     quiet: QuietKind | None = None
     """Set if `NothingTwice` has to hold."""
+    has_transfers: bool = False
+    """Whether accounts also pay each other with durable messages. Needs policy `exclusive`."""
 
 
 QUICK = HandoffSettings(
@@ -188,6 +190,11 @@ THEMES: dict[str, tuple[str, ...]] = {
 
 def draw(seed: int, *, embedded: bool = False) -> Plan:
     """Generate the plan for a seed. Without `embedded`, every fifth seed is a quiet run."""
+    plan = _draw_cluster(seed, embedded=embedded)
+    return evolve(plan, has_transfers=plan.policy is Policy.EXCLUSIVE)
+
+
+def _draw_cluster(seed: int, *, embedded: bool) -> Plan:
     if not embedded and seed % 5 == 0:
         return _generate_quiet(seed)
     plan = _draw(seed)

@@ -15,10 +15,13 @@ from attrs import evolve, field, frozen
 from callboard.core.state.records import ReplicatedState
 from callboard.core.state.versions import Policy
 from callboard.host.runtime.reminders.steady_clock import CLOCK_CHECK_MS, JUMP_DELAY_MS
+from callboard.host.stores.base import is_message
 from callboard.testing.shared_log import SharedLog
 from harness.checkers.history import Outcome, Phase
+from harness.checkers.transfers import check_transfers
 from harness.checkers.verdict import Verdict
 from harness.checkers.violation import PropertyViolation
+from harness.cluster.transfers import read_final_books, transfer_while
 from harness.simulation.checkers.convergence import settle
 from harness.simulation.checkers.history import run_checkers
 from harness.simulation.checkers.leaks import check_nothing_left
@@ -68,6 +71,8 @@ class Result:
     undecided: bool = False
     """Whether a search for a linearization gave up, so that the run may hide a violation."""
     settled_ms: int = 0
+    messages: int = 0
+    """Number of durable messages."""
     owner_changes: int = 0
     """Number of slot moves."""
     leader_changes: int = 0
@@ -112,6 +117,7 @@ class Run:
         self.world: World
         self.faults: Faults
         self.settled_ms = 0
+        self.messages = 0
         self.undecided = False
 
     def on_log(self, process: str, level: str, line: str) -> None:
@@ -163,6 +169,8 @@ class Run:
         world = self.world
         world.start()
         await asyncio.sleep(START_S)
+        if self.plan.has_transfers:
+            self._start_transfers()
         world.recorder.phase = Phase.DURING
         self.faults.schedule()
         if self.plan.quiet:
@@ -177,6 +185,8 @@ class Run:
         there = {} if self.plan.quiet else await self._join_more_hosts()
         await self._read_all()
         await self._deliver_reminders()
+        if self.plan.has_transfers:
+            await self._check_transfers()
         await check_nothing_left(world)
         gc.collect()  # asyncio reports unretrieved exceptions of tasks in reference cycles only when they are collected
         for host, incarnation in there.items():
@@ -184,6 +194,25 @@ class Run:
                 text = f"{host.name} lost incarnation {incarnation} after recovery, without any fault"
                 raise PropertyViolation("Convergence", text)
         await self._end()
+
+    def _start_transfers(self) -> None:
+        """Let each router make payments until the faults have ended."""
+        world = self.world
+        until_s = world.loop.time() + self.plan.duration_ms / 1000
+        for router in world.routers:
+            random = world.random(f"transfers {router.name}")
+            router.start(
+                transfer_while(lambda: world.loop.time() < until_s, router.router.client, random, world.recorder.note)
+            )
+
+    async def _check_transfers(self) -> None:
+        router = self.world.routers[0]
+        books = await _run_in(router, read_final_books(router.router.client, CALLS.timeout_ms / 1000))
+        self.world.recorder.note("books", books=books)
+        result = check_transfers(self.world.recorder.history())
+        self.messages = result.stats["messages"]
+        if result.verdict is Verdict.INVALID:
+            raise PropertyViolation("MessagesApplyOnce", "\n".join(result.explanation))
 
     async def _read_all(self) -> None:
         """Stop the workload, then read every list and mark. Each list read must succeed on the first try."""
@@ -203,7 +232,7 @@ class Run:
         await Operator(self.world, self.world.random("last operator")).read_all()
 
     async def _deliver_reminders(self) -> None:
-        """Check `RemindersFire` by waiting for all due reminders to be delivered."""
+        """Check `RemindersFire` and `MessagesArrive` by waiting for all due reminders and messages to be delivered."""
         world = self.world
         drift_ms = 2 * (world.loop.time() - START_S) * self.plan.clock_error_ppm / 1000
         bound_ms = REMINDERS.scan_ms + CLOCK_CHECK_MS + REMINDERS.retry_max_ms + drift_ms + 1000
@@ -215,7 +244,7 @@ class Run:
         while due := [each for each in world.store.reminders() if each.due_at_ms <= since_ms]:
             if world.loop.time() > until_s + REMINDERS.compute_crash_backoff_ms(due[0].unfinished) / 1000:
                 text = f"{due[0].name} of {due[0].key} was due at {due[0].due_at_ms}, and is over {bound_ms} ms late"
-                raise PropertyViolation("RemindersFire", text)
+                raise PropertyViolation("MessagesArrive" if is_message(due[0].name) else "RemindersFire", text)
             await asyncio.sleep(0.1)
         world.recorder.note("reminders_left", names=[each.name for each in world.store.reminders()])
 
@@ -326,6 +355,7 @@ class Run:
             rare={goal.value: count for goal, count in sorted([*self.world.rare.items(), *seen.items()])},
             undecided=self.undecided,
             settled_ms=self.settled_ms,
+            messages=self.messages,
             owner_changes=self.world.checker.owner_changes,
             leader_changes=max(0, self.world.checker.state.epoch - 1),
             simulated_s=self.world.now_s(),

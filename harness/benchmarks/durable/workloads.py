@@ -106,14 +106,15 @@ class Contender(Protocol):
         """Count the items of a cart. An `ObjectRuntime` can also read counters."""
 
 
-async def _for_each(keys: Iterable[str], call: Callable[[str], Awaitable[None]], callers: int) -> None:
+async def for_each(keys: Iterable[str], call: Callable[[str], Awaitable[object]]) -> None:
+    """Make a call for each key, `CALLERS` at a time."""
     remaining = iter(keys)
 
     async def call_remaining() -> None:
         for key in remaining:
             await call(key)
 
-    await asyncio.gather(*(call_remaining() for _ in range(callers)))
+    await asyncio.gather(*(call_remaining() for _ in range(CALLERS)))
 
 
 class ObjectRuntime(Contender):
@@ -145,7 +146,7 @@ class ObjectRuntime(Contender):
 
     async def prepare(self, workload: Workload) -> None:
         """Create or activate the workload's objects."""
-        await _for_each(map(str, range(workload.keys)), lambda key: self.write(workload, key), CALLERS)
+        await for_each(map(str, range(workload.keys)), lambda key: self.write(workload, key))
 
     async def verify(self, workload: Workload) -> None:
         """Read each object that the workload wrote. Raises ProcessError if it lost or repeated a write."""
@@ -160,7 +161,7 @@ class ObjectRuntime(Contender):
                 subject = f"{type(self).__name__}, {workload.title}"
                 raise ProcessError(f"{subject}: key {key} has the count {count} after {expected} acknowledged writes")
 
-        await _for_each(self._unverified, verify_one, CALLERS)
+        await for_each(self._unverified, verify_one)
         self._unverified.clear()
 
 

@@ -201,7 +201,7 @@ class StoreClient:
         try:
             return await self._access(lambda: self.store.commit(commit), key, fence)
         except VersionConflictError:
-            if fence and key not in self.store.in_doubt:
+            if fence and key not in self.store.in_doubt and not commit.delivered:  # a former owner may have applied it
                 self.store.conflicts.append(key)
             raise
         except BaseException:
@@ -229,6 +229,14 @@ class StoreClient:
     async def list_reminders(self, query: ReminderQuery) -> tuple[Reminder, ...]:
         """See `StateStore`."""
         return await self._access(lambda: self.store.list_reminders(query), None, 0)
+
+    async def load_message(self, sender: ActorKey, queue: str) -> Reminder | None:
+        """See `MessageStore`."""
+        return await self._access(lambda: self.store.load_message(sender, queue), sender, 0)
+
+    async def update_message(self, row: Reminder) -> None:
+        """See `MessageStore`."""
+        await self._access(lambda: self.store.update_message(row), row.key, 0)
 
     async def close(self) -> None:
         """See `StateStore`."""

@@ -30,6 +30,7 @@ from callboard.testing.shared_log import SharedLog
 from callboard.testing.virtual_time import START_S, Process, call_outside, current_process
 from harness.checkers.history import Recorder
 from harness.checkers.violation import PropertyViolation
+from harness.cluster.transfers import Account
 from harness.dapr.heartbeat import HeartbeatSidecar
 from harness.dapr.modern import ModernSidecar
 from harness.simulation.environment.embedded import EmbeddedGroup
@@ -542,7 +543,11 @@ class World(ABC):
             process,
             listen=f"{node}:7301",
             cluster=self.cluster,
-            actors=self.actor_types + (self.owned_functions if self.plan.policy is Policy.EXCLUSIVE else ()),
+            actors=[
+                *self.actor_types,
+                *(self.owned_functions if self.plan.policy is Policy.EXCLUSIVE else ()),
+                *([Account] if self.plan.has_transfers else ()),
+            ],
             name=process.name,
             namespace=self.plan.namespace,
             policy=self.plan.policy,

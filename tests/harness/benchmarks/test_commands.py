@@ -83,6 +83,14 @@ async def test_durable_benchmark_notices_a_wrong_count(name: str) -> None:
             await ours.verify(workload)
 
 
+@pytest.mark.slow
+async def test_message_benchmark_drains_its_backlog(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    from harness.benchmarks import messages
+
+    await messages.measure(tmp_path, pairs=2)
+    assert "200 pending messages drained" in capsys.readouterr().out
+
+
 def test_slot_benchmark_shows_deltas_smaller_than_full_tables() -> None:
     found = slots.measure((20,), (1, 3), slots.Clock(1), Progress(disable=True))
     changes = {(each.what, each.types, each.tables): each for each in found}

@@ -32,6 +32,7 @@ IDLE = evolve(SMALL, duration_ms=3000, think_ms=(1000, 3000))
 BUSY = evolve(IDLE, callers=2, think_ms=(5, 100))
 LONG = evolve(BUSY, long_percent=50, resist_percent=0)
 """Half of the turns are long."""
+TRANSFERS = evolve(IDLE, has_transfers=True)
 SIDECARS = evolve(IDLE, sidecars=3)
 SHORT = evolve(TIMES, lease_ms=300, drain_ms=50, margin_ms=50, tick_ms=50, failure_timeout_ms=400)
 """These leases are short enough to expire while requests to a slow store are in flight."""
@@ -308,6 +309,14 @@ def find_failing_seed(expected: str, plan: Plan, first: int) -> int:
         ),
         catching("loads_do_not_wait_for_saves", "NoUnexpectedErrors: .* conflict with itself", BUSY),
         catching("abandoned_calls_stay_open", "NothingLeft", evolve(BUSY, delay_ms=20, cancel_percent=10)),
+        # -- messages
+        catching("messages_of_a_turn_are_reversed", "MessagesApplyOnce: message", TRANSFERS),
+        catching("messages_cannot_send_messages", "MessagesApplyOnce: the balances add up to -", TRANSFERS),
+        catching(
+            "rollbacks_keep_messages",
+            "MessagesApplyOnce: the balances add up to [0-9]",
+            evolve(TRANSFERS, duration_ms=20_000),
+        ),
         # -- sidecars
         catching("update_before_all_have_locked", "BarrierOrder: round", SIDECARS),
         catching("unlock_without_update", "BarrierOrder: .* gets unlock", SIDECARS),

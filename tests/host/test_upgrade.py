@@ -1,0 +1,128 @@
+"""A cluster of 1.0.0 upgrades under load, and its remaining hosts neither apply nor swallow messages."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import subprocess
+import sys
+from contextlib import AsyncExitStack, suppress
+from itertools import count, product
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from callboard.host import CallError, ReminderQuery, Router
+from callboard.host.stores.messages import decode_row
+from harness.checkers.history import Recorder
+from harness.checkers.transfers import check_transfers
+from harness.checkers.verdict import Verdict
+from harness.cluster.processes import DEADLINE_S, REPOSITORY, Cluster, Process, wait_until
+from harness.cluster.transfers import ACCOUNTS, Account, read_final_books, transfer_while
+from harness.deployments.runbooks.earlier_wheel import unpack_wheel
+from tests.host.stores.databases import Database
+from tests.support import upgrade_host
+from tests.support.upgrade_host import Journal
+
+pytestmark = [pytest.mark.slow, pytest.mark.process]
+RELEASE = "940961ef"
+JOURNALS = 8
+
+
+@pytest.fixture(scope="module")
+def released(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
+    """The environment in which a process runs 1.0.0."""
+    if subprocess.run(["git", "cat-file", "-e", RELEASE], cwd=REPOSITORY, check=False).returncode:
+        pytest.skip(f"this checkout lacks the commit of 1.0.0, {RELEASE}")
+    return {"PYTHONPATH": f"{unpack_wheel(RELEASE, tmp_path_factory.mktemp('release'))}{os.pathsep}{REPOSITORY}"}
+
+
+@pytest.mark.parametrize("kind", ["sqlite", "postgres"])
+async def test_upgrade_loses_no_write_and_repeats_no_message(
+    kind: str, released: dict[str, str], request: pytest.FixtureRequest, tmp_path: Path
+) -> None:
+    place = tmp_path / "state.db" if kind == "sqlite" else request.getfixturevalue("database_server").new_database()
+    recorder = Recorder()
+    acknowledged: list[int] = []
+    is_loaded = True
+
+    async def write_journals() -> None:
+        for value in count():
+            with suppress(CallError):
+                await client.actor(Journal, str(value % JOURNALS)).extend([value])
+                acknowledged.append(value)
+            await asyncio.sleep(0.01)
+
+    async def await_writes() -> None:
+        before = len(acknowledged)
+        await wait_until(lambda: len(acknowledged) > before + JOURNALS, what="writes succeed")
+
+    async def upgrade(process: Process) -> None:
+        await await_writes()
+        await process.stop()
+        process.environment = {}
+        process.start()
+        await cluster.wait_ready()
+
+    async def await_hosts(*names: str) -> None:
+        def list_owners() -> set[str]:
+            return {owner.name for name in ACCOUNTS if (owner := client.owner("Account", name))}
+
+        await wait_until(lambda: list_owners() == set(names), what=f"{names} own the accounts")
+
+    async def is_rejected() -> bool:
+        rows = await store.list_reminders(ReminderQuery("default", "Account"))
+        return any("BadCallError" in decode_row(row).error for row in rows)
+
+    async with AsyncExitStack() as stack:
+        cluster = await stack.enter_async_context(Cluster(environment=released))
+        assert (await cluster.servers[0].status()).callboard_version.startswith("1.0.0+")
+        addresses = ",".join(cluster.addresses)
+        client = (await stack.enter_async_context(Router(cluster=addresses))).client
+        first, second = (
+            Process(
+                name,
+                [sys.executable, "-m", upgrade_host.__name__, name, addresses, str(place)],
+                tmp_path / name,
+                released,
+            )
+            for name in ("first", "second")
+        )
+        for host in (second, first):
+            stack.callback(host.kill)
+            host.start()
+            await await_hosts("second", host.name)
+        stack.callback(asyncio.create_task(write_journals()).cancel)
+        for process in (*cluster.servers, first):
+            await upgrade(process)
+        await await_hosts("first", "second")
+
+        # The old host as a receiver.
+        paying = asyncio.create_task(transfer_while(lambda: is_loaded, client, Random(1), recorder.note))
+        stack.callback(paying.cancel)
+        for payer, receiver in product(ACCOUNTS, repeat=2):
+            with suppress(CallError):  # the old host has no `send`
+                await client.actor(Account, payer).pay([payer + receiver], [receiver], 1, raises=False)
+        store = Database(place).store
+        await store.open()
+        stack.push_async_callback(store.close)
+        await wait_until(is_rejected, what="the old host rejects a message")
+
+        # The old host as the owner of senders with pending messages.
+        await first.stop()
+        await wait_until(lambda: "callboard:message:" in second.log_path.read_text(), what="it finds their rows")
+        first.start()
+        await await_hosts("first", "second")
+        await upgrade(second)
+        await await_writes()
+
+        is_loaded = False
+        await paying
+        recorder.note("books", books=await read_final_books(client, DEADLINE_S))
+        expected = set(acknowledged)
+        stored = [value for number in range(JOURNALS) for value in await client.actor(Journal, str(number)).extend([])]
+    result = check_transfers(recorder.history())
+    assert result.verdict is Verdict.VALID, result.explanation
+    assert len(stored) == len(set(stored))
+    assert expected <= set(stored)
