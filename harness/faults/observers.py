@@ -40,7 +40,9 @@ TRACEBACK = re.compile(r"( *)(Traceback \(most recent call last\):)\n(?:\1[ +|].
 CONFLICT = re.compile(r"(?m)^.*an actor raised an exception: .*\nTraceback .*\.VersionConflictError: .* has version .*")
 """How a host logs a turn whose write lost against that of a duplicate activation."""
 SNAPSHOT = re.compile(r"installed the leader's snapshot of entry (\d+)")
-REQUESTED = re.compile(r"(?m)^.*an actor raised an exception: .*\nTraceback .*\bRolledBackError: .*")
+REQUESTED = re.compile(r"(?m)^.*an actor raised an exception: .*\nTraceback .*\b(RolledBackError: |PlannedError$).*")
+REPEATED = re.compile(r"(?m)^.*an actor raised an exception: .*\nTraceback .* could not delete its message, .*")
+"""How a host logs the run of a message that a late commit had already applied."""
 
 
 async def observe(cluster: FaultCluster, recorder: Recorder) -> None:
@@ -182,6 +184,7 @@ def capture_caller_logs(path: Path, recorder: Recorder) -> Iterator[None]:
 def find_bad_lines(path: Path, policy: Policy = Policy.EXCLUSIVE) -> list[str]:
     """Return a log's error lines without stack frames. Signs of bugs come first, so truncation cannot hide them."""
     text = REQUESTED.sub("", TRACEBACK.sub(r"\2 ", path.read_text(errors="replace")))
+    text = REPEATED.sub("", text)
     lines = (CONFLICT.sub("", text) if policy is Policy.EVENTUAL else text).splitlines()
     found = [line for line in lines if BAD_LINE.search(line)]
     found.sort(key=lambda line: not LEAKS.search(line))
