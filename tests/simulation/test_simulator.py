@@ -38,6 +38,13 @@ def test_simulated_run_violates_no_property(seed: int) -> None:
 
 
 @pytest.mark.slow
+def test_cleanup_after_an_expired_lease_is_not_a_second_owner() -> None:
+    """A host wakes from a long pause, cancels an owned function, and gets a new lease before that has returned."""
+    result = run_plan(evolve(draw(982), has_transfers=False))
+    assert not result.violated, result.text
+
+
+@pytest.mark.slow
 def test_every_kind_of_redundant_work_is_detected() -> None:
     """The simulator's check for needless retries and reconnects must report each kind when faults provoke it."""
     faults = (

@@ -93,6 +93,8 @@ class SimulatedHost(Host):
     def _on_grant_ended(self, effect: Ended) -> None:
         if effect.reason is EndReason.LEASE:
             self.process.world.record_goal(Goal.LEASE_OVER if self._policy is Policy.EXCLUSIVE else Goal.ISOLATED)
+            # No owner waits for their cleanup. A later lease of the same incarnation does not cover them again.
+            self.process.running_keys.clear()
         for span in effect.spans:
             for place in _list_slots(span):
                 self._held.pop(place, None)
@@ -179,7 +181,7 @@ class HostProcess(Process):
     background: set[asyncio.Task[None]]
     """Tasks that actors left behind."""
     running_keys: dict[str, int]
-    """For each owned key whose function runs, the incarnation that started it."""
+    """For each owned key whose function runs and has not outlived its lease, the incarnation that started it."""
     waits_for_signals = False
     """Whether the host has joined and handles SIGTERM. Until then, the signal kills it."""
     leaving = False
