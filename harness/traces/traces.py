@@ -55,6 +55,7 @@ NEVER: Mapping[str, Mapping[str, str]] = {
 """Actions that never occur in traces, with the reason, by specification."""
 EXPLAINED_MAX = 3
 CONTEXT_LINES = 6
+RUNS_PER_REPORT = 20
 _TAKEN = re.compile(r'(?:Is|By)\("(\w+)"\)')
 _CALLED = re.compile(r"\b([A-Z]\w+)\(")
 _ACTION = re.compile(r"^\\\* @actor: (?!everybody).*\n(\w+)", re.MULTILINE)
@@ -210,10 +211,19 @@ def check_specs(names: Sequence[str], source: str, seeds: range, slots: int) -> 
     """Yield the result for each named specification, or for all that the source supports."""
     records = None if source == SIMULATION else _read_records(source)
     for name in names or (SUBJECTS if records is None else PROCESS_SPECS):
-        gathered = (
-            SUBJECTS[name].simulate(seeds, slots) if records is None else gather_from_processes(name, records, slots)
-        )
+        if records is None:
+            gathered = SUBJECTS[name].simulate(_report_progress(name, seeds), slots)
+        else:
+            gathered = gather_from_processes(name, records, slots)
+        click.echo(f"{name}: checking {len(gathered.traces)} traces with TLC", err=True)
         yield run(name, gathered, whole=source == SIMULATION)
+
+
+def _report_progress(name: str, seeds: range) -> Iterator[int]:
+    for done, seed in enumerate(seeds):
+        if done % RUNS_PER_REPORT == 0:
+            click.echo(f"{name}: simulating run {done + 1} of {len(seeds)}", err=True)
+        yield seed
 
 
 def _read_records(source: str) -> list[Record]:
