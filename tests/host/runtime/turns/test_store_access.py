@@ -3,11 +3,24 @@
 from __future__ import annotations
 
 import asyncio
+from typing import Any
 
 import pytest
 
-from callboard.host import ActivationFailedError, Actor, ActorFailedError, StoreUnavailableError, method, persistent
+from callboard.host import (
+    ActivationFailedError,
+    Actor,
+    ActorFailedError,
+    DeactivationReason,
+    MemoryStore,
+    SaveFailedError,
+    StoreError,
+    StoreUnavailableError,
+    method,
+    persistent,
+)
 from callboard.testing import ActorTestCluster
+from tests.properties.reference.faulty_link import FaultyLink
 
 
 class Tally(Actor):
@@ -17,6 +30,10 @@ class Tally(Actor):
     async def add(self, number: int) -> int:
         self.count += number
         return self.count
+
+    @method
+    async def add_one(self) -> None:
+        self.count += 1
 
 
 async def test_store_outage_is_logged_once(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -44,3 +61,62 @@ async def test_store_outage_is_logged_once(caplog: pytest.LogCaptureFixture, mon
     assert (
         line == "turns fail because the state store is unavailable: turn='default/Tally/writer.add' error='no database'"
     )
+
+
+class Account(Actor):
+    sends_messages = True
+    cents = persistent(int)
+
+    @method
+    async def pay(self) -> None:
+        await self.context.send(Tally, "payee").add_one()
+
+    @method
+    async def close(self) -> None:
+        await self.context.delete()
+
+    @method(interleave=True)
+    async def deposit_slowly(self) -> None:
+        await asyncio.sleep(1)
+        self.cents += 1
+
+
+class Draft(Actor):
+    @method
+    async def write(self) -> None:
+        await self.context.save_bytes(b"first")
+
+    async def on_deactivate(self, reason: DeactivationReason) -> None:
+        await self.context.save_bytes(b"last")
+
+
+def assert_no_actor_is_blamed(caplog: pytest.LogCaptureFixture) -> None:
+    assert {(each.levelname, each.exc_info) for each in caplog.records} == {("WARNING", None)}
+    assert "after an earlier failure" in caplog.text
+    assert "an actor raised an exception" not in caplog.text
+
+
+@pytest.mark.parametrize("name", ["pay", "close"])
+async def test_outage_is_not_blamed_on_an_overlapping_turn(name: str, caplog: pytest.LogCaptureFixture) -> None:
+    link: Any = FaultyLink(MemoryStore())
+    async with ActorTestCluster([Account, Tally], hosts=1, store=link) as cluster:
+        account = cluster.client.actor(Account, "alice")
+        overlapping = asyncio.ensure_future(account.deposit_slowly())
+        await cluster.advance(500)
+        link.faults = ["request lost"]
+        with pytest.raises(SaveFailedError, match="request lost"):
+            await getattr(account, name)()
+        with pytest.raises(SaveFailedError, match="only its next activation") as failed:
+            await overlapping
+        assert isinstance(failed.value.__cause__, StoreError)
+    assert_no_actor_is_blamed(caplog)
+
+
+async def test_outage_is_not_blamed_on_the_last_turn(caplog: pytest.LogCaptureFixture) -> None:
+    link: Any = FaultyLink(MemoryStore())
+    async with ActorTestCluster([Draft], hosts=1, store=link) as cluster:
+        link.faults = ["request lost"]
+        with pytest.raises(SaveFailedError, match="request lost"):
+            await cluster.client.actor(Draft, "a").write()
+        await cluster.advance(500)
+    assert_no_actor_is_blamed(caplog)
