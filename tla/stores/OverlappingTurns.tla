@@ -1,0 +1,243 @@
+--------------------------- MODULE OverlappingTurns ---------------------------
+(* The turns of one actor share its state in memory. When a method returns,  *)
+(* yields or saves, all changes so far become a SAVEPOINT in that same step. *)
+(* When the only running method fails, memory returns to the latest one. The *)
+(* writer stores savepoints in order. Its commits may be rejected, lost or   *)
+(* late.                                                                     *)
+(*                                                                           *)
+(* A change is named after its turn: it adds that name to the state, sends a *)
+(* message of that name, or both. Not modelled: fencing (FencedCommits), raw *)
+(* state and timers. A batch is turns that return before any is written.     *)
+EXTENDS Naturals, Sequences
+
+CONSTANTS Turns, MaxVersion, Handlers  \* Handlers \subseteq {"reminder", "message"}
+
+VARIABLES
+  \* @owner: network
+  store,    \* version, state, the messages sent, and the handlers that are due
+  wire,     \* the commits that can still arrive
+  \* @owner: host
+  methods,  \* the running methods: each is "executing", "reading" or "suspended"
+  memory,   \* the state, and the messages since the latest savepoint
+  saved,    \* the state at the latest savepoint
+  deleting, \* a savepoint deletes the actor, and no other may follow
+  sent,     \* the savepoints in the commit that is in flight or in doubt
+  unsent,   \* the later savepoints, merged
+  known,    \* the stored version and state, as of the last response
+  inDoubt,  \* a commit has got no response, and may still arrive
+  begun,    \* the turns so far
+  \* @owner: ghost
+  shared,   \* turns that have overlapped others, or have saved
+  failed,   \* turns whose method has raised or was cancelled
+  handled,  \* <<turn, kind>> for each handler that has returned
+  seen,     \* the changes that a caller, a reader or the store has seen
+  erased    \* the changes that precede a stored deletion
+
+turns == <<methods, begun, shared, failed, handled>>
+changes == <<memory, saved, deleting>>
+writer == <<sent, unsent, known, inDoubt>>
+vars == <<store, wire, turns, changes, writer, seen, erased>>
+
+None == [state |-> {}, sends |-> <<>>, completes |-> {}, deletes |-> FALSE, exists |-> FALSE]
+Clean(state) == [state |-> state, sends |-> <<>>]
+Merge(a, b) ==
+  IF b = None THEN a ELSE [b EXCEPT !.sends = a.sends \o @, !.completes = a.completes \cup @]
+Commit(savepoint, version) == [savepoint |-> savepoint, expects |-> version]
+
+Range(sequence) == {sequence[i] : i \in DOMAIN sequence}
+See(s) == seen' = [state |-> seen.state \cup s.state, sends |-> seen.sends \cup Range(s.sends)]
+
+Running == DOMAIN methods
+In(step) == {t \in Running : methods[t].step = step}
+Without(t) == [u \in Running \ {t} |-> methods[u]]
+MustReload == inDoubt /\ sent = None  \* the store may have a commit that was given up
+
+Init ==
+  /\ store = [version |-> 0, state |-> {}, sends |-> <<>>, due |-> Handlers] /\ wire = {}
+  /\ methods = <<>> /\ memory = Clean({}) /\ saved = {} /\ deleting = FALSE
+  /\ sent = None /\ unsent = None /\ known = [version |-> 0, state |-> {}] /\ inDoubt = FALSE
+  /\ begun = {} /\ shared = {} /\ failed = {} /\ handled = {} /\ erased = {}
+  /\ seen = [state |-> {}, sends |-> {}]
+
+-------------------------------------------------------------------------------
+(* Turns. No other code of the actor runs while a method is executing.       *)
+
+(* A reminder is read from the store, which must be current for that. A      *)
+(* message may be read early, because the store rejects its second removal.  *)
+IsDue(kind) ==
+  /\ kind \in Handlers /\ kind \notin Merge(sent, unsent).completes
+  /\ kind = "reminder" => kind \in store.due /\ ~inDoubt
+
+\* @code: impl/callboard/host/runtime/context/transaction.py::ActivationTransaction.run
+\* @code: impl/callboard/host/runtime/context/transaction.py::ActivationTransaction.begin_delivery
+\* @check: tla/check OverlappingTurns
+\* @actor: host
+Begin(t, kind, writes) ==
+  /\ In("executing") = {} /\ ~MustReload /\ t \notin begun /\ \A u \in Turns : u < t => u \in begun
+  /\ kind = "interleaving" \/ \A u \in Running : methods[u].kind = "interleaving"
+  /\ kind \in {"call", "interleaving"} \/ IsDue(kind)
+  /\ methods' = [u \in Running \cup {t} |->
+                   IF u = t THEN [kind |-> kind, writes |-> writes, step |-> "executing"] ELSE methods[u]]
+  /\ memory' = [state |-> memory.state \cup IF writes THEN {t} ELSE {},
+                sends |-> memory.sends \o IF kind \in Handlers THEN <<>> ELSE <<t>>]
+  /\ begun' = begun \cup {t} /\ shared' = shared \cup IF Running = {} THEN {} ELSE Running \cup {t}
+  /\ UNCHANGED <<store, wire, saved, deleting, writer, failed, handled, seen, erased>>
+
+(* The method awaits a read by its context or anything else, or it resumes.  *)
+\* @code: impl/callboard/host/runtime/context/transaction.py::ActivationTransaction.read
+\* @check: tla/check OverlappingTurns
+\* @actor: host
+Await(t, step) ==
+  /\ In("executing") = (IF step = "executing" THEN {} ELSE {t})
+  /\ step = "reading" => methods[t].kind # "interleaving"
+  /\ methods' = [methods EXCEPT ![t].step = step]
+  /\ shared' = shared \cup IF step = "suspended" THEN {t} ELSE {}
+  /\ UNCHANGED <<store, wire, changes, writer, begun, failed, handled, seen, erased>>
+
+Take(completes, deletes) ==
+  /\ ~deleting /\ deleting' = deletes /\ saved' = memory.state /\ memory' = Clean(memory.state)
+  /\ unsent' = Merge(unsent, [state |-> memory.state, sends |-> memory.sends,
+                              completes |-> completes, deletes |-> deletes, exists |-> TRUE])
+  /\ UNCHANGED <<store, wire, sent, known, inDoubt, begun, failed, seen, erased>>
+
+(* A handler's savepoint also completes its reminder or removes its message. *)
+\* @code: impl/callboard/host/runtime/context/transaction.py::ActivationTransaction._end_method
+\* @check: tla/check OverlappingTurns
+\* @actor: host
+Return(t, deletes) ==
+  /\ t \in In("executing") /\ methods' = Without(t) /\ Take({methods[t].kind} \cap Handlers, deletes)
+  /\ handled' = handled \cup {<<t, kind>> : kind \in {methods[t].kind} \cap Handlers}
+  /\ shared' = shared
+
+(* A method saves, or a subscription yields. A subscription is no method: it *)
+(* prevents no rollback, and its reader's departure is not even a step.      *)
+\* @code: impl/callboard/host/runtime/context/transaction.py::ActivationTransaction.commit
+\* @check: tla/check OverlappingTurns
+\* @actor: host
+Save ==
+  /\ In("executing") # {} \/ In("reading") = {}
+  /\ Take({}, FALSE) /\ shared' = shared \cup In("executing") /\ UNCHANGED <<methods, handled>>
+
+(* The state is one object, so only the last running method can roll back.   *)
+\* @code: impl/callboard/host/runtime/context/transaction.py::ActivationTransaction._fail
+\* @check: tla/check OverlappingTurns
+\* @actor: host
+Fail(t) ==
+  /\ t \in In("executing") /\ methods' = Without(t) /\ failed' = failed \cup {t}
+  /\ memory' = IF Running = {t} THEN Clean(saved) ELSE memory
+  /\ UNCHANGED <<store, wire, saved, deleting, writer, begun, shared, handled, seen, erased>>
+
+-------------------------------------------------------------------------------
+(* The store and the writer.                                                 *)
+
+Accepts(c) == c.expects = store.version /\ ("message" \in c.savepoint.completes => "message" \in store.due)
+Apply(c) ==
+  LET s == c.savepoint IN
+  /\ Accepts(c) /\ wire' = {}  \* no other commit can expect the new version yet
+  /\ store' = [version |-> store.version + 1, sends |-> store.sends \o s.sends,
+               state |-> IF s = None THEN store.state ELSE IF s.deletes THEN {} ELSE s.state,
+               due |-> store.due \ (s.completes \cup IF s.deletes THEN {"reminder"} ELSE {})]
+  /\ erased' = erased \cup IF s.deletes THEN s.state ELSE {}
+
+(* A commit is applied, but nobody gets the response.                        *)
+\* @actor: environment
+Arrive(c) == inDoubt /\ Apply(c) /\ See(c.savepoint) /\ UNCHANGED <<turns, changes, writer>>
+
+\* @actor: environment
+TimeOut ==
+  /\ sent # None /\ ~inDoubt /\ inDoubt' = TRUE /\ wire' = {Commit(sent, known.version)}
+  /\ UNCHANGED <<store, turns, changes, sent, unsent, known, seen, erased>>
+
+\* @code: impl/callboard/host/runtime/context/writer.py::Writer._write
+\* @check: tla/check OverlappingTurns
+\* @actor: host
+Send ==
+  /\ unsent # None /\ sent = None /\ ~inDoubt /\ known.version < MaxVersion
+  /\ sent' = unsent /\ unsent' = None
+  /\ UNCHANGED <<store, wire, turns, changes, known, inDoubt, seen, erased>>
+
+(* The turns that wait for these savepoints now reply.                       *)
+\* @code: impl/callboard/host/runtime/context/writer.py::Writer._confirm
+\* @check: tla/check OverlappingTurns
+\* @actor: host
+Confirm ==
+  /\ sent # None /\ ~inDoubt /\ Apply(Commit(sent, known.version))
+  /\ sent' = None /\ known' = [version |-> store'.version, state |-> store'.state]
+  /\ See(sent) /\ UNCHANGED <<turns, changes, unsent, inDoubt>>
+
+(* The store rejects the commit. Whoever waits next tries again.             *)
+\* @code: impl/callboard/host/runtime/context/writer.py::Writer._put_back
+\* @check: tla/check OverlappingTurns
+\* @actor: host
+PutBack ==
+  /\ sent # None /\ ~inDoubt /\ sent' = None /\ unsent' = Merge(sent, unsent)
+  /\ UNCHANGED <<store, wire, turns, changes, known, inDoubt, seen, erased>>
+
+(* To end a doubt, the writer reads the store, and takes its version with an *)
+(* empty commit. The state then shows whether the commit in doubt came       *)
+(* first. If it cannot show that, the writer repeats that commit instead.    *)
+Shows(savepoint) == savepoint # None /\ (savepoint.deletes \/ savepoint.state = store.state)
+Probe == Commit(IF Shows(sent) /\ store.version = known.version THEN sent ELSE None, store.version)
+
+\* @actor: environment
+ResolveTimesOut ==
+  /\ inDoubt /\ store.version < MaxVersion /\ wire' = wire \cup {Probe}
+  /\ UNCHANGED <<store, turns, changes, writer, seen, erased>>
+
+\* @code: impl/callboard/host/runtime/context/writer.py::Writer._resolve
+\* @check: tla/check OverlappingTurns
+\* @actor: host
+Resolve ==
+  /\ inDoubt /\ inDoubt' = FALSE /\ store.version < MaxVersion /\ Apply(Probe)
+  /\ known' = [version |-> store'.version, state |-> store'.state] /\ sent' = None
+  /\ See(IF Shows(sent) THEN sent ELSE None)
+  /\ IF MustReload /\ store.state # known.state
+     THEN unsent' = None /\ saved' = store.state /\ memory' = Clean(store.state)
+     ELSE unsent' = (IF Shows(sent) THEN unsent ELSE Merge(sent, unsent)) /\ UNCHANGED <<memory, saved>>
+  /\ UNCHANGED <<turns, deleting>>
+
+Drop ==
+  /\ sent = None \/ inDoubt
+  /\ sent' = None /\ unsent' = None /\ saved' = known.state /\ memory' = Clean(known.state)
+  /\ UNCHANGED <<store, wire, known, inDoubt, begun, shared, failed, handled, seen, erased>>
+
+(* The last turn has failed to commit. A deletion ends the activation.       *)
+\* @code: impl/callboard/host/runtime/context/writer.py::Writer._discard
+\* @check: tla/check OverlappingTurns
+\* @actor: host
+Discard == Running = {} /\ Drop /\ UNCHANGED <<methods, deleting>>
+
+(* At any time, a new activation starts from the store. It inherits a doubt. *)
+\* @actor: environment
+Reactivate == In("executing") = {} /\ Drop /\ methods' = <<>> /\ deleting' = FALSE
+
+Next ==
+  \/ \E t \in Turns, kind \in {"call", "interleaving"} \cup Handlers, writes \in BOOLEAN : Begin(t, kind, writes)
+  \/ \E t \in Running, step \in {"executing", "reading", "suspended"} : Await(t, step)
+  \/ \E t \in Running, deletes \in BOOLEAN : Return(t, deletes)
+  \/ \E t \in Running : Fail(t)
+  \/ \E c \in wire : Arrive(c)
+  \/ Save \/ TimeOut \/ Send \/ Confirm \/ PutBack \/ ResolveTimesOut \/ Resolve \/ Discard \/ Reactivate
+
+Spec == Init /\ [][Next]_vars
+
+-------------------------------------------------------------------------------
+Messages == Range(store.sends)
+Runs(kind) == {t \in (store.state \cup erased) \ shared : <<t, kind>> \in handled}
+AppliesOnce(kind) == \A t \in Runs(kind) : Runs(kind) = {t} /\ kind \notin store.due
+
+(* A running method has seen its own change, which its reply will promise.   *)
+SeenIsStored ==
+  /\ seen.state \subseteq store.state \cup erased /\ seen.sends \subseteq Messages
+  /\ \A t \in Running : methods[t].writes => t \in memory.state
+
+(* A call's message is stored if its change of the state is.                 *)
+TurnsAreAtomic == \A t \in store.state \ shared : t \in Messages \/ \E kind \in Handlers : <<t, kind>> \in handled
+
+(* This includes a method that was suspended only by its context's reads.    *)
+FailedTurnsLeaveNothing == (failed \ shared) \cap (store.state \cup Messages) = {}
+
+RemindersApplyOnce == AppliesOnce("reminder")
+MessagesApplyOnce == AppliesOnce("message") /\ \A i, j \in DOMAIN store.sends : i < j => store.sends[i] < store.sends[j]
+DeletionIsFinal == erased \cap store.state = {}
+===============================================================================
