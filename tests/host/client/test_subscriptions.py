@@ -27,6 +27,7 @@ from callboard.testing import ActorTestCluster
 from callboard.transport import grpc_transport
 from callboard.util.addresses import parse_host_port
 from harness.cluster.processes import DEADLINE_S
+from tests.properties.reference.faulty_link import FaultyLink
 from tests.support.replicas import make_host, run_replica, until
 from tests.support.transports import Relay
 
@@ -126,6 +127,97 @@ async def test_silent_subscription_does_not_affect_a_rollback() -> None:
         await cluster.kill(cluster.owner(Wallet, "a"))
         await cluster.until(cluster.settled)
         assert await wallet.add(0) == 101
+
+
+class Game(Actor):
+    events = persistent(list[str])
+
+    async def on_activate(self) -> None:
+        self.changed = asyncio.Event()
+
+    async def on_reminder(self, name: str, payload: bytes) -> None:
+        await self.note(name)
+
+    @method
+    async def note(self, event: str = "left") -> list[str]:
+        self.events.append(event)
+        return self.events
+
+    @method(interleave=True)
+    async def follow(self, then: str = "") -> AsyncGenerator[None, None]:
+        try:
+            yield
+            await self.changed.wait()
+            if then != "return":
+                yield
+        finally:
+            self.context.start_timer("ended", lambda: self.note("timer"), due_ms=1000)
+            itself = self.context.actor(Game, self.context.actor_id)
+            match then:
+                case "start_task":
+                    self.context.start_task(itself.note())
+                case "call":
+                    await itself.note()
+                case "remind":
+                    await self.context.remind("left", due_ms=0)
+                case "cancel_reminder":
+                    await self.context.cancel_reminder("left")
+                case "delete":
+                    await self.context.delete()
+
+    @method
+    async def resign(self, read: str) -> None:
+        self.events.append("resigned")
+        self.changed.set()
+        match read:
+            case "cancel_reminder":
+                await self.context.cancel_reminder("clock")
+            case "remind":
+                await self.context.remind("clock", due_ms=HOUR_MS, period_ms=HOUR_MS)
+            case "reminders":
+                await self.context.reminders()
+            case "load_bytes":
+                await self.context.load_bytes()
+        raise ValueError("not your turn")
+
+
+@pytest.mark.parametrize("then", ["yield", "return"])
+@pytest.mark.parametrize("read", ["cancel_reminder", "remind", "reminders", "load_bytes"])
+async def test_subscription_does_not_commit_while_the_context_reads_for_a_method(read: str, then: str) -> None:
+    link: Any = FaultyLink(MemoryStore())
+    link.latency_s = 0.01
+    async with ActorTestCluster([Game], hosts=1, store=link) as cluster:
+        game = cluster.client.actor(Game, "a")
+        async with aclosing(game.follow(then)) as changes:
+            await anext(changes)
+            with pytest.raises(ActorFailedError, match="not your turn"):
+                await game.resign(read)
+            assert await game.note("next") == ["next"]
+
+
+@pytest.mark.parametrize("then", ["start_task", "call", "remind", "cancel_reminder", "delete"])
+async def test_what_a_subscription_does_after_its_reader_has_left_happens_or_is_logged(
+    then: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with ActorTestCluster([Game], hosts=1) as cluster:
+        game = cluster.client.actor(Game, "a")
+        async with aclosing(game.follow(then)) as changes:
+            await anext(changes)
+        await cluster.advance(2000)
+        happens = then in {"start_task", "call"}
+        assert await game.note("next") == ["left"] * happens + ["timer", "next"]
+    assert caplog.text.count(f"RuntimeError: default/Game/a cannot {then} in follow") == (not happens)
+
+
+async def test_subscription_that_calls_its_actor_as_it_ends_does_not_delay_a_move() -> None:
+    async with ActorTestCluster([Game], hosts=2) as cluster:
+        game = cluster.client.actor(Game, "a")
+        async with aclosing(game.follow("call")) as changes:
+            await anext(changes)
+            began_s = asyncio.get_running_loop().time()  # virtual time
+            await cluster.move(Game, "a")
+            await game.note()
+            assert asyncio.get_running_loop().time() - began_s < 3
 
 
 @pytest.mark.parametrize("local", [False, True])

@@ -28,7 +28,7 @@ def reset_deactivations() -> None:
 async def test_lost_commit_response_fails_only_one_call() -> None:
     async with ActorTestCluster(actors=[Cart], store=StoreFault("answer lost")) as cluster:
         assert await add_repeatedly(cluster, 3) == ["StoreUnavailableError", 2, 3]
-        assert Cart.ends == ["store: OutdatedActivationError"], "on_deactivate must run, but must not save"
+        assert Cart.ends == ["store: BrokenActivationError"], "on_deactivate must run, but must not save"
 
 
 async def test_changes_of_failed_calls_are_not_written_later() -> None:

@@ -12,8 +12,8 @@ from typing import Any
 from attrs import define, field
 
 from callboard.host.common.errors import (
+    BrokenActivationError,
     GrantLostError,
-    OutdatedActivationError,
     StaleFenceError,
     StoreUnavailableError,
     VersionConflictError,
@@ -23,7 +23,7 @@ from callboard.util.log_throttle import LogThrottle, RejectionThrottle
 from callboard.util.stderr import write_stderr
 
 RECORDS_PER_MINUTE = 60
-_NOT_BUGS = (StoreUnavailableError, OutdatedActivationError, GrantLostError, StaleFenceError, VersionConflictError)
+_NOT_BUGS = (StoreUnavailableError, BrokenActivationError, GrantLostError, StaleFenceError, VersionConflictError)
 
 
 class _FieldsLogger(logging.LoggerAdapter[logging.Logger]):
@@ -104,7 +104,7 @@ class TurnWarnings:
         if isinstance(error, StoreUnavailableError):
             if self._outages.is_due("store", str(error), asyncio.get_running_loop().time()):
                 self.warn("turns fail because the state store is unavailable", turn=turn, error=str(error))
-        elif isinstance(error, OutdatedActivationError):  # the turn that failed first has logged the cause
+        elif isinstance(error, BrokenActivationError):  # the turn that failed first has logged the cause
             self.warn("a turn could not use the state store after an earlier failure", turn=turn, error=str(error))
         elif isinstance(error, GrantLostError | StaleFenceError):
             self.warn("a turn continued after its host had lost the actor", turn=turn, error=str(error))

@@ -131,7 +131,7 @@ async def test_save_cannot_replace_unloaded_state() -> None:
 
 
 @pytest.mark.parametrize("reminder", ["works", "fails"])
-@pytest.mark.parametrize(("save", "outcome"), [("works", "saved 2"), ("fails", "OutdatedActivationError")])
+@pytest.mark.parametrize(("save", "outcome"), [("works", "saved 2"), ("fails", "BrokenActivationError")])
 async def test_on_deactivate_can_save_only_if_previous_save_succeeded(save: str, reminder: str, outcome: str) -> None:
     """Whether `on_deactivate` may save must not depend on the outcome of a reminder write since the previous save."""
 
