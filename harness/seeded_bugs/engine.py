@@ -15,19 +15,19 @@ from callboard.consensus.pysyncobj_engine.journal import Journal
 from callboard.consensus.pysyncobj_engine.outbox import Outbox
 from callboard.consensus.pysyncobj_engine.raft_library import LEADER
 from callboard.consensus.pysyncobj_engine.reads import LinearizableReads, ReadTicket
-from harness.seeded_bugs.registry import Bug, Registrar
+from harness.seeded_bugs.registry import Bug, Registrar, Scope
 
 BUGS: list[Bug] = []
 bug = Registrar(BUGS)
 LOST = (
     "DurableMembership", "LinearizableMembership", "ReplicaAgreement", "LeaderCompleteness", "StateMachineSafety",
-    "LogMatching", "EngineFailed",
+    "LogMatching", "EngineFailed", "DurableBeforeSend",
 )  # fmt: skip
 """The properties that any detector may report when an acknowledged entry is lost."""
 REPLIES = ("LinearizableMembership", "Linearizability")
 
 
-@bug("ElectionSafety")
+@bug("ElectionSafety", "DurableBeforeSend")
 def votes_are_forgotten(patched: pytest.MonkeyPatch) -> None:
     """A replica votes more than once in a term."""
 
@@ -44,7 +44,7 @@ def votes_are_forgotten(patched: pytest.MonkeyPatch) -> None:
     patched.setattr(GuardedRaft, "_on_request_vote", vote_again)
 
 
-@bug("ElectionSafety", "ReplicaAgreement")
+@bug("ElectionSafety", "ReplicaAgreement", "DurableBeforeSend")
 def votes_not_persisted(patched: pytest.MonkeyPatch) -> None:
     """A replica that restarts has forgotten its vote, since votes are not written to the journal."""
     original: Callable[..., Any] = journal._Frame
@@ -56,7 +56,7 @@ def votes_not_persisted(patched: pytest.MonkeyPatch) -> None:
     patched.setattr(journal, "_Frame", frame)
 
 
-@bug("ElectionSafety")
+@bug("ElectionSafety", "DurableBeforeSend")
 def votes_in_a_known_term_are_not_synced(patched: pytest.MonkeyPatch) -> None:
     """A vote is sent before it is on the disk, if the replica knew the term already."""
     original = Journal.setCurrentTerm
@@ -128,6 +128,59 @@ def replies_are_sent_before_sync(patched: pytest.MonkeyPatch) -> None:
         return bool(self._send(peer_id, codec.encode(message)))
 
     patched.setattr(Core, "transmit", transmit)
+
+
+@bug("DurableBeforeSend", needs=Scope.CLUSTER)
+def heartbeat_reply_skips_the_sync(patched: pytest.MonkeyPatch) -> None:
+    """The reply to a heartbeat does not wait for the sync, although it acknowledges all earlier entries."""
+    original = GuardedRaft._on_append
+
+    def on_append(self: Any, node: Any, message: codec.Append) -> None:
+        is_heartbeat = not message.entries and message.term == self.term()
+        core, outbox = self._core, self._core._outbox
+        held = outbox.take()
+        original(self, node, message)
+        replies, outbox.held = outbox.take(), held
+        for peer_id, reply in replies:
+            core.transmit(peer_id, reply, durable_first=not is_heartbeat)
+
+    patched.setattr(GuardedRaft, "_on_append", on_append)
+
+
+def _send_before_sync(patched: pytest.MonkeyPatch, kind: type[codec.Message]) -> None:
+    original = Core.transmit
+
+    def transmit(self: Core, peer_id: str, message: codec.Message, *, durable_first: bool) -> bool:
+        return original(self, peer_id, message, durable_first=durable_first and not isinstance(message, kind))
+
+    patched.setattr(Core, "transmit", transmit)
+
+
+@bug("DurableBeforeSend")
+def vote_skips_the_sync(patched: pytest.MonkeyPatch) -> None:
+    """A vote is sent before the sync."""
+    _send_before_sync(patched, codec.Vote)
+
+
+@bug("DurableBeforeSend")
+def candidacy_skips_the_sync(patched: pytest.MonkeyPatch) -> None:
+    """A candidate asks for votes before it has synced its own."""
+    _send_before_sync(patched, codec.RequestVote)
+
+
+@bug("DurableBeforeSend")
+def leader_counts_its_unsynced_entries(patched: pytest.MonkeyPatch) -> None:
+    """A leader does not sync its log before it counts itself toward a commit."""
+    original = Core.tick
+
+    def tick(self: Core) -> None:
+        with pytest.MonkeyPatch.context() as during:
+            if self._raft.role() == LEADER:
+                during.setattr(self._journal, "sync", lambda: None)
+            original(self)
+
+    patched.setattr(Core, "tick", tick)
+    patched.setattr(Core, "busy", property(lambda self: bool(self._outbox.held)))  # or it would spin until a sync
 
 
 @bug(*LOST)

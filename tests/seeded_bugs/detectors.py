@@ -232,6 +232,8 @@ REQUIRED_DETECTORS = {
     "cluster": (
         *(name for name, bug in BUGS.items() if bug.part == "cluster"),
         "grant_covers_retained",
+        "heartbeat_reply_skips_the_sync",
+        "vote_skips_the_sync",
         "turns_reply_before_commit",
     ),
     "traces": (

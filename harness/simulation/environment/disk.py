@@ -134,6 +134,11 @@ class SimDisk:
         file.content[len(file.content) // 2] ^= 0x55
         file.durable = bytes(file.content)
 
+    def read_durable(self, name: str) -> bytes:
+        """Return the part of a file that survives any power failure. It is empty unless the name is durable too."""
+        file = self._durable_names.get(name)
+        return b"" if file is None else file.durable
+
     def _lose_power(self, choice: random.Random) -> None:
         names = dict(self._durable_names)
         for name, file in self._unsynced_names[: choice.randint(0, len(self._unsynced_names))]:

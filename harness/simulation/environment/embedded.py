@@ -12,9 +12,11 @@ from typing import Any, Protocol, TypeVar
 
 from callboard.consensus.disk import Disk, write_atomically
 from callboard.consensus.interface import EngineStartError, Peer, StateMachine
+from callboard.consensus.pysyncobj_engine import codec
 from callboard.consensus.pysyncobj_engine.engine import PysyncobjEngine
 from callboard.consensus.pysyncobj_engine.environment import Environment
 from callboard.consensus.pysyncobj_engine.identity import Directory
+from callboard.consensus.pysyncobj_engine.journal import JOURNAL_FILE
 from callboard.consensus.pysyncobj_engine.options import PysyncobjOptions
 from callboard.consensus.pysyncobj_engine.tracing import TraceSink
 from callboard.testing.virtual_time import Process, VirtualLoop, call_outside
@@ -22,12 +24,14 @@ from harness.checkers.violation import PropertyViolation
 from harness.simulation.environment.disk import SimDisk, no_fault
 from harness.simulation.environment.tcp import Tcp, TcpListener
 from harness.simulation.goals import DiskGoal
-from harness.simulation.monitors.raft import Checkers
+from harness.simulation.monitors.raft import Checkers, DurableBeforeSend
 from harness.simulation.plan import RESTART_MS
 
 Result = TypeVar("Result")
 PORT = 8201
 """The Raft peer port."""
+FRAME_HEADER_BYTES = 8
+"""A link writes one frame at a time: its length, its checksum, and then the message."""
 
 
 class Owner(Protocol):
@@ -102,6 +106,8 @@ class EmbeddedGroup:
         """Engines of the running replicas."""
         self._slow_ms: dict[str, float] = {}
         self._checkers = Checkers()
+        self._durability = DurableBeforeSend()
+        tcp.on_write = self._on_write
         self.trace: Callable[[str], TraceSink | None] = lambda _process: None
         """Opens the sink for the trace events of a replica's engine."""
 
@@ -161,8 +167,19 @@ class EmbeddedGroup:
                 world.kill_replica(other)
                 world.loop.call_later(RESTART_MS / 1000, world.start_replica, other)
 
+    def _on_write(self, sender: str, receiver: str, frame: bytes) -> None:
+        """Compare a message with its sender's disk."""
+        try:
+            message = codec.decode(frame[FRAME_HEADER_BYTES:])
+        except codec.BadMessage:
+            return  # a link's handshake or keepalive
+        try:
+            self._durability.observe(sender, receiver, message, self.disks[sender].read_durable(JOURNAL_FILE))
+        except PropertyViolation as violation:
+            self._world.report_violation(violation.name, violation.text)
+
     def _on_synced(self, name: str) -> None:
-        """Check the Raft invariants. Checking at syncs suffices, because a replica syncs before it sends."""
+        """Check the Raft invariants. A replica promises only what it has synced, as `_on_write` checks."""
         engine, process = self._engines.get(name), self._world.replicas[name]
         view = None if engine is None else engine.inspect()
         if view is not None:

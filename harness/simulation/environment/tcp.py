@@ -25,6 +25,8 @@ class Tcp:
         """By node and port."""
         self.ends: dict[_End, None] = {}
         """Open endpoints, as an ordered set."""
+        self.on_write: Callable[[str, str, bytes], None] = lambda _sender, _receiver, _data: None
+        """Sees each write before the network does."""
 
     async def connect(
         self, node: str, host: str, port: int, **_tls: object
@@ -149,6 +151,7 @@ class _End(asyncio.Transport):
     def write(self, data: bytes | bytearray | memoryview) -> None:
         """See `asyncio.Transport`."""
         if not self._closed:
+            self._tcp.on_write(*self.nodes, bytes(data))
             self._under_way_bytes += len(data)
             self.line.send(self.other.receive, bytes(data))
 

@@ -1,15 +1,18 @@
 """The properties of Raft, checked on the logs of the embedded engine's replicas after each sync.
 
-They are those of Ongaro and Ousterhout, "In Search of an Understandable Consensus Algorithm", figure 3. A checker
-raises `PropertyViolation` in the step that breaks its property.
+They are those of Ongaro and Ousterhout, "In Search of an Understandable Consensus Algorithm", figure 3.
+`DurableBeforeSend` is the rule for persistent state in figure 2, and is checked at each message. A checker raises
+`PropertyViolation` in the step that breaks its property.
 """
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Sequence
 
 from attrs import define, field
 
+from callboard.consensus.pysyncobj_engine import codec, journal
 from callboard.consensus.pysyncobj_engine.core import CoreView
 from callboard.consensus.pysyncobj_engine.journal import LogEntry
 from harness.checkers.violation import PropertyViolation
@@ -137,3 +140,85 @@ class Checkers:
         self.append_only.observe(replica, before, view)
         self.matching.observe(replica, before, view)
         self.completeness.observe(replica, before, view)
+
+
+@define(eq=False)
+class _SyncedJournal:
+    """The term, vote and log that a replica would find after a power failure."""
+
+    term: int = 0
+    voted_for: str | None = None
+    _content: journal._Content | None = None
+    _replayed: bytes = b""
+
+    def update(self, data: bytes) -> None:
+        """Replay the frames that the file has gained. Replaying all of it for each message would take too long."""
+        if not data.startswith(self._replayed):
+            self._content, self._replayed = None, b""
+        at = len(self._replayed)
+        while header := journal._read_header(data, at):  # noqa: SLF001
+            length, sequence = header
+            at += journal._HEADER_BYTES  # noqa: SLF001
+            self._content = journal._replay(self._content, data[at : at + length], sequence)  # noqa: SLF001
+            at += length + journal._TRAILER_BYTES  # noqa: SLF001
+        self._replayed = data[:at]
+        self.term, self.voted_for = (self._content.term, self._content.voted_for) if self._content else (0, None)
+
+    def has_entry(self, index: int, term: int | None) -> bool:
+        """Return whether the snapshot covers `index`, or the log has an entry there, of `term` if that is given."""
+        if self._content is None:
+            return False
+        log = self._content.entries
+        if index <= self._content.opening.base_index:
+            return True
+        return index <= log[-1][1] and term in (None, log[index - log[0][1]][2])
+
+
+@define(eq=False)
+class DurableBeforeSend:
+    """Checks that a vote or an acknowledgement is on its sender's disk when it is sent.
+
+    Suppose that a follower acknowledges entry 7 before its sync. The leader commits the entry, the follower loses
+    power, and a majority without entry 7 can elect a leader. Random faults almost never hit so short a gap, so this
+    compares each message with the synced bytes of the journal. It trusts nothing in the sender's memory.
+    """
+
+    _journals: dict[str, _SyncedJournal] = field(factory=lambda: defaultdict(_SyncedJournal))
+    _offered: dict[tuple[int, int], int] = field(factory=dict)
+    """(leader's term, index) to the term of the entry that this leader has there, as its messages show."""
+
+    def observe(self, sender: str, receiver: str, message: codec.Message, synced_bytes: bytes) -> None:
+        """Check one message, given the part of the sender's journal that would survive a power failure."""
+        synced = self._journals[sender]
+        synced.update(synced_bytes)
+        match message:
+            case codec.RequestVote():
+                self._check_vote(sender, message.term, candidate=sender)
+            case codec.Vote():
+                self._check_vote(sender, message.term, candidate=receiver)
+            case codec.Acknowledge(success=True):
+                self._check_entry(sender, message.term, message.next_index - 1, "acknowledges")
+            case codec.SnapshotChunk():
+                self._offered[message.term, message.index] = message.index_term
+            case codec.Append():
+                self._offered[message.term, message.previous_index] = message.previous_term
+                self._offered.update({(message.term, index): term for _, index, term in message.entries})
+                # This engine's leader counts itself toward every commit, which acknowledges its own copy.
+                self._check_entry(sender, message.term, message.commit_index, "commits")
+
+    def _check_vote(self, sender: str, term: int, candidate: str) -> None:
+        synced = self._journals[sender]
+        # A replica that has synced a later term cannot vote in this one again.
+        if synced.term <= term and (synced.term, synced.voted_for) != (term, candidate):
+            raise PropertyViolation(
+                "DurableBeforeSend", f"{sender} votes for {candidate} in term {term} before that vote is on its disk"
+            )
+
+    def _check_entry(self, sender: str, term: int, index: int, verb: str) -> None:
+        synced = self._journals[sender]
+        if synced.term > term:
+            return  # the message was held for a sync, and a later leader may have replaced the entry meanwhile
+        if synced.term < term or not synced.has_entry(index, self._offered.get((term, index))):
+            raise PropertyViolation(
+                "DurableBeforeSend", f"{sender} {verb} entry {index} in term {term} before both are on its disk"
+            )

@@ -18,6 +18,7 @@ from callboard.consensus.pysyncobj_engine.options import CoreSettings
 from callboard.core.state.versions import Policy
 from callboard.testing.shared_log import LogTimes
 from harness.seeded_bugs import BUGS, inject_bug
+from harness.simulation.monitors.raft import DurableBeforeSend
 from harness.simulation.plan import Fault, Plan, QuietKind
 from harness.simulation.run import run_plan
 from tests.support.claims import catching
@@ -34,6 +35,9 @@ LONG = evolve(BUSY, long_percent=50, resist_percent=0)
 """Half of the turns are long."""
 TRANSFERS = evolve(IDLE, has_transfers=True)
 SIDECARS = evolve(IDLE, sidecars=3)
+EMBEDDED = evolve(
+    IDLE, embedded=CoreSettings(election_min_ms=400, election_max_ms=800, heartbeat_ms=100, fallback_ms=1000)
+)
 SHORT = evolve(TIMES, lease_ms=300, drain_ms=50, margin_ms=50, tick_ms=50, failure_timeout_ms=400)
 """These leases are short enough to expire while requests to a slow store are in flight."""
 LONG_TIMEOUTS = evolve(TIMES, failure_timeout_ms=6000)
@@ -83,14 +87,12 @@ def find_failing_seed(expected: str, plan: Plan, first: int) -> int:
         ),
         catching("replies_are_not_cached", "ApplyOnce: request", evolve(IDLE, log=LogTimes(replies_lost_percent=40))),
         catching("retries_omit_request_id", "ApplyOnce: a retry", evolve(IDLE, log=LogTimes(replies_lost_percent=40))),
+        catching("vote_skips_the_sync", "DurableBeforeSend: r. votes", EMBEDDED),
+        catching("votes_not_persisted", "DurableBeforeSend: r. votes", EMBEDDED),
         catching(
-            "journal_not_synced",
-            "DurableMembership",
-            evolve(
-                IDLE,
-                embedded=CoreSettings(election_min_ms=400, election_max_ms=800, heartbeat_ms=100, fallback_ms=1000),
-                faults=tuple(Fault(1000 * number, "power_all", 0, 0, 100) for number in (1, 2)),
-            ),
+            "heartbeat_reply_skips_the_sync",
+            "DurableBeforeSend: r. acknowledges",
+            evolve(EMBEDDED, faults=tuple(Fault(500, "freeze_replica", number, 0, 300) for number in range(2))),
         ),
         catching(
             "relays_wait_longer_for_each_leader",
@@ -368,6 +370,13 @@ def test_seeded_bug_is_found(bug: str, finding: str, plan: Plan) -> None:
         SEEDS[bug] = seed
         seeds = {name: each for name, each in sorted(SEEDS.items()) if each != 1}
         RECORDED.write_text(json.dumps(seeds, indent=1) + "\n", encoding="utf-8")
+
+
+@pytest.mark.catches("journal_not_synced")
+def test_lost_entry_is_detected_without_the_check_of_messages(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(DurableBeforeSend, "observe", lambda *_: None)
+    plan = evolve(EMBEDDED, faults=tuple(Fault(1000 * number, "power_all", 0, 0, 100) for number in (1, 2)))
+    test_seeded_bug_is_found("journal_not_synced", "DurableMembership", plan)
 
 
 def test_excessive_clock_drift_is_detected() -> None:

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import nullcontext
 
 import pytest
 
+from callboard.consensus.pysyncobj_engine import codec
 from callboard.consensus.pysyncobj_engine.core import CoreView
-from callboard.consensus.pysyncobj_engine.journal import LogEntry
+from callboard.consensus.pysyncobj_engine.journal import JOURNAL_FILE, Journal, LogEntry
 from harness.checkers.violation import PropertyViolation
-from harness.simulation.monitors.raft import Checkers
+from harness.simulation.environment.disk import SimDisk
+from harness.simulation.monitors.raft import Checkers, DurableBeforeSend
 
 
 def _log(*terms: int) -> list[LogEntry]:
@@ -98,3 +101,30 @@ def test_an_invalid_run_is_rejected(rule: str, wrong: Callable[[Checkers], None]
     with pytest.raises(PropertyViolation) as found:
         wrong(checkers)
     assert found.value.name == rule
+
+
+@pytest.mark.parametrize(
+    ("message", "is_durable"),
+    [
+        (codec.Vote(3), True),
+        (codec.Vote(4), False),
+        (codec.Vote(2), True),  # B can never vote in term 2 again
+        (codec.RequestVote(3, 3, 1), False),  # its synced vote is for A
+        (codec.Acknowledge(0, 3, next_index=3, reset=False, success=True), True),
+        (codec.Acknowledge(0, 3, next_index=4, reset=False, success=True), False),  # B has synced another entry 3
+        (codec.Acknowledge(0, 3, next_index=5, reset=False, success=True), False),
+        (codec.Acknowledge(0, 3, next_index=5, reset=True, success=False), True),
+        (codec.Acknowledge(0, 4, next_index=3, reset=False, success=True), False),
+    ],
+)
+def test_a_message_is_compared_with_the_synced_journal(message: codec.Message, *, is_durable: bool) -> None:
+    disk, checker = SimDisk(), DurableBeforeSend()
+    journal = Journal.create(disk, "B")
+    for entry in _log(0, 1, 1)[1:]:
+        journal.add(*entry)
+    journal.setCurrentTerm(3, "A")
+    journal.sync()
+    append = codec.Append(0, 3, 1, previous_index=2, previous_term=1, entries=_log(0, 1, 3, 3)[2:])
+    checker.observe("A", "B", append, disk.read_durable(JOURNAL_FILE))
+    with nullcontext() if is_durable else pytest.raises(PropertyViolation, match="DurableBeforeSend"):
+        checker.observe("B", "A", message, disk.read_durable(JOURNAL_FILE))
