@@ -20,6 +20,7 @@ from callboard.protos.generated import admin_pb2
 from callboard.server.hosts.driver import LeaderRunner
 from callboard.testing import ActorTestCluster
 from callboard.transport import StatusError
+from harness.seeded_bugs import BUGS, inject_bug
 from tests.support.endless import Endless, start_endless_call
 
 MINUTE_MS = 60_000
@@ -181,6 +182,46 @@ async def test_shutdown_timeout_cancels_turn(name: str, caplog: pytest.LogCaptur
         with pytest.raises(OutcomeUnknownError):
             await turn
     assert any("turns are cancelled" in each.message and f"Export/a.{name}" in each.message for each in caplog.records)
+
+
+class Stubborn(Actor):
+    """An actor whose turn ignores its cancellation."""
+
+    @method
+    async def work(self) -> None:
+        with suppress(asyncio.CancelledError):
+            await asyncio.Event().wait()
+        ends_s = asyncio.get_running_loop().time() + 60
+        while (left_s := ends_s - asyncio.get_running_loop().time()) > 0:
+            with suppress(asyncio.CancelledError):
+                await asyncio.sleep(left_s)
+
+    @method
+    async def ask(self) -> None: ...
+
+
+@pytest.mark.slow
+async def test_host_does_not_deregister_while_a_cancelled_turn_runs() -> None:
+    """The turn may still reply until the lease ends, so the next owner has to wait that long."""
+    async with ActorTestCluster(actors=[Stubborn], hosts=2, leave_timeout_ms=500) as cluster:
+        actor = cluster.client.actor(Stubborn, "a", timeout_ms=MINUTE_MS)
+        turn = asyncio.ensure_future(actor.work())
+        await cluster.advance(1000)
+        name, began_ms = cluster.owner(Stubborn, "a"), cluster.clock.now_ms()
+        leaving = cluster.processes[name].start(cluster.hosts[name].leave())
+        await cluster.until(lambda: cluster.owner(Stubborn, "a") != name)
+        await actor.ask()
+        waited_ms = cluster.clock.now_ms() - began_ms
+        await cluster.advance(2 * MINUTE_MS)
+        await asyncio.gather(turn, leaving, return_exceptions=True)
+    assert waited_ms >= LEASE_MS, "the next owner served during the old lease"
+
+
+@pytest.mark.slow
+@pytest.mark.catches("deregisters_after_cancelling_turns")
+async def test_deregistration_during_a_cancelled_turn_is_detected() -> None:
+    with inject_bug(BUGS["deregisters_after_cancelling_turns"]), pytest.raises(AssertionError, match="the old lease"):
+        await test_host_does_not_deregister_while_a_cancelled_turn_runs()
 
 
 @pytest.mark.slow
