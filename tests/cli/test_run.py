@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import select
 import shlex
 import signal
@@ -10,6 +11,9 @@ import socket
 import subprocess
 import sys
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from itertools import takewhile
 from pathlib import Path
 
 import msgspec
@@ -25,8 +29,9 @@ from callboard.host import Host, HostStoppedError, MemoryStore, SqliteStore, sup
 from callboard.protos import convert
 from callboard.server.settings import HostServiceSettings
 from harness.cluster.hosts import RUN, child, demo_host
-from harness.cluster.processes import DEADLINE_S, PortLease
+from harness.cluster.processes import DEADLINE_S, REPOSITORY, PortLease
 from harness.demo.host import NAMESPACE, Counter, Echo
+from harness.tools.docs import extract_blocks
 from tests.support.replicas import LONG_TIMEOUTS, make_host, memory_settings, run_replica, until
 
 pytestmark = pytest.mark.process
@@ -90,16 +95,21 @@ SURVIVORS = (
 """Script endings that close the connection to `callboard run`, but leave a process running and print its pid."""
 
 
-@pytest.mark.slow
-def test_deregistration_waits_for_all_host_processes() -> None:
+def encode_registration(replica: socket.socket) -> str:
+    """Return the message, in hexadecimal, that registers a host whose only replica is this listening socket."""
     record = HostRecord("h", "127.0.0.1:1", ("Cart",), process="p", store_id="s")
     hello = convert.encode_hello(Hello("shop", Policy.EXCLUSIVE, record, incarnation=1)).SerializeToString()
+    registration = supervisor.HostRegistration("shop", "h", hello, (f"127.0.0.1:{replica.getsockname()[1]}",))
+    return msgspec.msgpack.encode(registration).hex()
+
+
+@pytest.mark.slow
+def test_deregistration_waits_for_all_host_processes() -> None:
     # A listening socket stands in for the replica, to observe when `callboard run` connects.
     replicas = [socket.create_server(("127.0.0.1", 0)) for _ in SURVIVORS]
     hosts = []
     for replica, survivor in zip(replicas, SURVIVORS, strict=True):
-        membership = supervisor.HostRegistration("shop", "h", hello, (f"127.0.0.1:{replica.getsockname()[1]}",))
-        hosts.append(shlex.join([sys.executable, "-ISc", HOST + survivor, msgspec.msgpack.encode(membership).hex()]))
+        hosts.append(shlex.join([sys.executable, "-ISc", HOST + survivor, encode_registration(replica)]))
     command = [*RUN, "sh", "-c", "; ".join([*hosts, "read end"])]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as running:
         assert running.stdin is not None
@@ -114,6 +124,91 @@ def test_deregistration_waits_for_all_host_processes() -> None:
                 assert not too_early
                 assert select.select([replica], [], [], DEADLINE_S)[0]
                 assert time.monotonic() - killed_s >= 0.2
+
+
+WORKER = """
+import fcntl, os, subprocess, sys, termios, time
+from callboard.host import supervisor
+from pool import make_pool
+
+if __name__ == "__main__":
+    supervisor.connect().send(bytes.fromhex(sys.argv[1]))
+    while any(fcntl.ioctl(supervisor.connect(), termios.TIOCOUTQ, bytes(4))):  # until `callboard run` has read it
+        time.sleep(0.01)
+    exec(sys.argv[2])
+    os.kill(os.getpid(), 9)
+"""
+"""A script that registers a host, runs a statement, and crashes. The module `pool` is the guide's example."""
+
+
+@contextmanager
+def crash_worker(
+    directory: Path, statement: str, *, orphan_wait_s: float
+) -> Iterator[tuple[subprocess.Popen[str], socket.socket]]:
+    """Start an agent and then `WORKER` in a command that outlives both. Yield `callboard run` and the replica."""
+    (directory / "pool.py").write_text(extract_blocks(REPOSITORY / "spec/guide/rolling-deploys.md")[-1])
+    (directory / "worker.py").write_text(WORKER)
+    script = f"from callboard.cli import main, run; run.ORPHAN_WAIT_S = {orphan_wait_s}; main.main()"
+    # Start times count in ticks of 10 ms, and the agent must be older by at least one.
+    shell = ["sh", "-c", '(sleep 900 &); sleep 0.02; "$@"; read end', "sh"]
+    with socket.create_server(("127.0.0.1", 0)) as replica:
+        worker = [sys.executable, str(directory / "worker.py"), encode_registration(replica), statement]
+        command = [sys.executable, "-c", script, "run", "--", *shell, *worker]
+        with subprocess.Popen(command, stdin=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as running:
+            try:
+                yield running, replica
+            finally:
+                running.terminate()
+                replica.close()  # or `callboard run` would wait for a reply to its report
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("statement", ["pass", "pool = make_pool(); pool.submit(abs, 1).result()"])
+def test_older_orphan_does_not_delay_the_report(statement: str, tmp_path: Path) -> None:
+    with crash_worker(tmp_path, statement, orphan_wait_s=2 * DEADLINE_S) as (_, replica):
+        assert select.select([replica], [], [], DEADLINE_S)[0]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("statement", "program"),
+    [("subprocess.Popen(['sleep', '901'])", "sleep 901"), ("os.fork() or time.sleep(900)", "python")],
+    ids=["program", "fork"],
+)
+def test_younger_orphan_is_named_and_prevents_the_report(statement: str, program: str, tmp_path: Path) -> None:
+    with crash_worker(tmp_path, statement, orphan_wait_s=0.5) as (running, replica):
+        assert running.stderr is not None
+        warning = "".join(takewhile(lambda line: "exit with their parent" not in line, running.stderr))
+        assert "host h of namespace shop is dead" in warning
+        ((process, command),) = re.findall(r"^ +(\d+) (.*)", warning, re.MULTILINE)
+        assert command.startswith(program)
+        os.kill(int(process), 0)  # it is still alive
+        running.terminate()
+        assert "is dead" not in running.stderr.read()
+        assert not select.select([replica], [], [], 0)[0]
+
+
+@pytest.mark.slow
+def test_nothing_waits_for_a_worker_without_hosts() -> None:
+    """A web server may replace its workers all day, beside an orphan that never exits."""
+    script = """
+import asyncio, sys
+from callboard.cli.run import Parent
+
+async def main(parent):
+    running = asyncio.ensure_future(parent.run(tuple(sys.argv[1:])))
+    while not parent._has_seen_host or parent._supervising:
+        await asyncio.sleep(0.01)
+    print("idle", flush=True)
+    await running
+
+asyncio.run(main(Parent(0)))
+"""
+    worker = [sys.executable, "-ISc", f"{HOST}subprocess.Popen(['sleep', '900'])", "c0"]  # no valid registration
+    command = [sys.executable, "-c", script, "sh", "-c", 'echo | "$@"; read end', "sh", *worker]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as running:
+        assert running.stdout is not None
+        assert running.stdout.readline() == "idle\n"
 
 
 @pytest.mark.slow

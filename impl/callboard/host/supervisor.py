@@ -67,6 +67,17 @@ def connect() -> socket.socket | None:
     return found
 
 
+def _disconnect_after_fork() -> None:
+    """Close a forked child's copy of the connection, which would hide its parent's death from `callboard run`."""
+    if connect.cache_info().currsize and (inherited := connect()) is not None:
+        inherited.close()
+    connect.cache_clear()
+
+
+if hasattr(os, "register_at_fork"):  # not on Windows
+    os.register_at_fork(after_in_child=_disconnect_after_fork)
+
+
 def report_host(namespace: str, name: str, hello: Hello | None, cluster: tuple[str, ...], tls: TlsFiles | None) -> None:
     """Send a host's hello, or None if it has left, to the `callboard run` parent if there is one."""
     to_parent = connect()
