@@ -17,6 +17,7 @@ from callboard.host.runtime.load.stalls import StallDetector, get_loop_stalls
 from callboard.host.runtime.load.usage import CpuMeter
 from callboard.system import System
 from callboard.util.timer_queue import TimerQueue
+from harness.cluster.processes import DEADLINE_S
 
 
 class SlowToFree:
@@ -69,3 +70,38 @@ async def test_log_names_web_handler_that_blocks_the_event_loop(
     watchdog.unwatch_loop("b")
     assert f"handle_signup ({__file__}:" in caplog.text
     assert asyncio.get_running_loop() not in watchdog._watchdogs
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("place", ["turn", "task", "callback"])
+async def test_log_names_code_while_it_still_blocks_and_once_for_each_stall(
+    place: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def spin_until_logged() -> None:
+        caplog.clear()
+        deadline_s = time.monotonic() + DEADLINE_S
+        while not caplog.records and time.monotonic() < deadline_s:
+            time.sleep(0.001)
+        time.sleep(5 * watchdog.INTERVAL_S)  # long enough for a repeated warning
+        logged.append(caplog.messages)
+
+    async def spin() -> None:
+        spin_until_logged()
+
+    monkeypatch.setattr(watchdog, "INTERVAL_S", 0.02)
+    logged: list[list[str]] = []
+    system, turn = System(), Turn(ActorKey("default", "Parser", "a"), "parse")
+    monitor = TurnMonitor(system.clock, FairQueue(system.clock, TimerQueue(), system.cpu_s), CpuMeter(), lambda _: None)
+    watchdog.watch_loop("a")
+    for _ in range(2):
+        if place == "callback":
+            asyncio.get_running_loop().call_soon(spin_until_logged)
+        else:
+            await (monitor.run(spin(), turn, system.clock.now_ms()) if place == "turn" else spin())
+        await asyncio.sleep(0.001)
+        await asyncio.sleep(0)
+    watchdog.unwatch_loop("a")
+    (first,), (_,) = logged
+    assert "spin" in first
+    assert f"{__file__}:" in first
+    assert ("Parser/a.parse" in first) == (place == "turn")
