@@ -7,8 +7,10 @@ black hole connects and receives nothing. If the server is down, that connection
 from __future__ import annotations
 
 import asyncio
+import threading
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
@@ -35,12 +37,18 @@ SLICE_PAUSE_MS = 2
 BUFFERING_TOXICS = frozenset({"latency", "bandwidth", "slicer"})
 FLUSH_S = 0.3
 HEAL_TIMEOUT_S = 60.0
+PROBE_INTERVAL_S = 0.5
+PROBE_TIMEOUT_S = 10.0
 
 SESSION = requests.Session()
 """HTTP session for the toxiproxy client library, which would otherwise ignore error responses."""
 SESSION.hooks["response"] = [lambda response, **_: response.raise_for_status()]
 SESSION.trust_env = False  # ignore http_proxy: the server is on loopback
 toxiproxy.api.requests = SESSION
+
+
+class ToxiproxyError(RuntimeError):
+    """Toxiproxy died or hung. That cuts every link, so what follows says nothing about callboard."""
 
 
 @frozen(eq=False)
@@ -159,7 +167,7 @@ async def heal() -> None:
             await asyncio.to_thread(_flush_toxics)
             await asyncio.to_thread(Toxiproxy().reset)
     except TimeoutError:
-        raise TimeoutError(f"toxiproxy did not remove its toxics within {HEAL_TIMEOUT_S:g} s") from None
+        raise ToxiproxyError(f"toxiproxy did not remove its toxics within {HEAL_TIMEOUT_S:g} s") from None
 
 
 def _flush_toxics() -> None:
@@ -177,6 +185,45 @@ def _flush_toxics() -> None:
         time.sleep(FLUSH_S)  # toxiproxy does not report when its buffers are empty
 
 
+def _watch(server: Process, port: int, stopped: threading.Event) -> str:
+    """Probe the server until it fails, and return how. Return "" if it still responds after `stopped` is set."""
+    with requests.Session() as session:
+        session.trust_env = False
+        while True:
+            is_last = stopped.wait(PROBE_INTERVAL_S)
+            try:
+                session.get(f"http://{HOST}:{port}/version", timeout=PROBE_TIMEOUT_S)
+            except requests.RequestException as error:
+                server.kill()  # ends the requests of the client library, which have no timeout
+                return f"did not respond for {PROBE_TIMEOUT_S:g} s" if isinstance(error, requests.Timeout) else "died"
+            if is_last:
+                return ""
+
+
+@asynccontextmanager
+async def _abort_on_failure(server: Process, port: int) -> AsyncIterator[None]:
+    """Cancel the block and raise ToxiproxyError if the server dies or hangs."""
+
+    def abort(_watching: object) -> None:
+        if not stopped.is_set():
+            limit.reschedule(0)
+
+    stopped = threading.Event()
+    # The watch has its own thread, because requests to a hung server can block the event loop and its default pool.
+    with ThreadPoolExecutor(1) as thread:
+        watching = asyncio.wrap_future(thread.submit(_watch, server, port, stopped))
+        try:
+            async with asyncio.timeout(None) as limit:
+                watching.add_done_callback(abort)
+                try:
+                    yield
+                finally:
+                    stopped.set()
+        finally:
+            if failure := await watching:  # replaces any error of the block, which is probably a consequence
+                raise ToxiproxyError(f"toxiproxy {failure}; see {server.log_path}")
+
+
 @asynccontextmanager
 async def run_proxies(
     directory: Path, upstream: Mapping[tuple[str, str], str]
@@ -187,6 +234,9 @@ async def run_proxies(
 
     Yields:
         The links by pair.
+
+    Raises:
+        ToxiproxyError: The server died or hung, which also cancels the block.
     """
     toxiproxy = find_program("toxiproxy-server", "run `harness/setup.sh faults`, or put one into PATH")
     lease = PortLease(1 + len(upstream))  # links keep their ports also while they refuse connections
@@ -198,10 +248,11 @@ async def run_proxies(
         api = Toxiproxy()
         api.update_api_consumer(HOST, port)
         await wait_until(lambda: server.pid > 0 and api.running(), what="toxiproxy is ready")
-        yield {
-            ends: Link(*ends, api.create(address, "-to-".join(ends), f"{HOST}:{lease.ports.pop()}"))
-            for ends, address in upstream.items()
-        }
+        async with _abort_on_failure(server, port):
+            yield {
+                ends: Link(*ends, api.create(address, "-to-".join(ends), f"{HOST}:{lease.ports.pop()}"))
+                for ends, address in upstream.items()
+            }
     finally:
         SESSION.close()
         server.kill()

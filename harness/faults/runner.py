@@ -35,6 +35,7 @@ from harness.cluster.programs import MissingProgramError
 from harness.faults.callers import Callers
 from harness.faults.cluster import FaultCluster
 from harness.faults.convergence import ConvergenceProbe, record_wanted_keys
+from harness.faults.links import ToxiproxyError
 from harness.faults.membership import MembershipWorkload
 from harness.faults.nemesis import NEMESES, process
 from harness.faults.nemesis.registry import INJECTORS, NoEffectError
@@ -44,7 +45,7 @@ from harness.faults.report.view import View
 from harness.faults.schedules import FaultSpec, Schedule, format_replay_command
 from harness.faults.schedules import load as load_schedule
 from harness.faults.schedules import save as save_schedule
-from harness.faults.verdicts import AVAILABILITY, FAULT_DEPENDENT, SEARCH_LIMIT_S, run_checkers
+from harness.faults.verdicts import AVAILABILITY, FAULT_DEPENDENT, MEANING, SEARCH_LIMIT_S, run_checkers
 from harness.faults.world import World
 from harness.seeded_bugs import BUGS, inject_bug
 
@@ -78,6 +79,9 @@ class RunReport:
             ValueError: The schedule or history is unreadable.
         """
         schedule, history = load_schedule(directory / SCHEDULE), load(directory / HISTORY)
+        if any(note.fields.get("is_proxy_failure") for note in history.iter_notes(FAILURE)):
+            unchecked = [CheckResult(name, Verdict.NOT_EXERCISED, ("toxiproxy failed",)) for name in MEANING]
+            return cls(directory, schedule, history, unchecked, [])
         results = run_checkers(history, schedule.policy, has_transfers=schedule.has_transfers)
         stale_reads = schedule.policy is Policy.EVENTUAL
         return cls(
@@ -273,7 +277,10 @@ async def run(directory: Path, schedule: Schedule, say: Say) -> RunReport:
             raise error from None
         text = " ".join([f"{type(error).__name__}: {error}", *getattr(error, "__notes__", ())])
         trace, unsettled = "".join(traceback.format_exception(error)), isinstance(error, UnsettledError)
-        recorder.note(FAILURE, text=f"the run could not be finished: {text[:2000]}", unsettled=unsettled, trace=trace)
+        is_proxy_failure = isinstance(error, ToxiproxyError)
+        outcome = "there is no verdict on callboard" if is_proxy_failure else "the run could not be finished"
+        text = f"{outcome}: {text[:2000]}"
+        recorder.note(FAILURE, text=text, unsettled=unsettled, trace=trace, is_proxy_failure=is_proxy_failure)
     except BaseException:  # Ctrl-C
         recorder.note(FAILURE, text="the run was interrupted", unsettled=False, trace="")
         raise

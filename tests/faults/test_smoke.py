@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import signal
 from pathlib import Path
 
+import psutil
 import pytest
 
 from harness.checkers.verdict import Verdict
+from harness.faults import links
 from harness.faults.runner import RunReport, run
 from harness.faults.scenarios import on
 from harness.faults.schedules import Schedule
@@ -28,3 +31,22 @@ async def test_run_with_four_faults_passes_the_checkers(tmp_path: Path) -> None:
     assert {result.verdict for result in report.results if result.checker not in optional} == {Verdict.VALID}
     assert len([fault for fault in report.history.faults if fault.effect]) == len(FAULTS)
     assert RunReport.from_directory(tmp_path) == report, "rechecking the saved run gave a different report"
+
+
+@pytest.mark.slow
+@pytest.mark.process
+@pytest.mark.parametrize(("number", "failure"), [(signal.SIGKILL, "died"), (signal.SIGSTOP, "did not respond")])
+async def test_run_stops_without_a_verdict_if_toxiproxy_fails(
+    number: signal.Signals, failure: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def break_toxiproxy(progress: str) -> None:
+        if progress == "running without faults":
+            monkeypatch.setattr(links, "PROBE_TIMEOUT_S", 1)
+            (proxy,) = (each for each in psutil.Process().children() if "toxiproxy" in each.name())
+            proxy.send_signal(number)
+
+    report = await run(tmp_path, Schedule("proxy", 1, 3600, (), replicas=1, hosts=1), break_toxiproxy)
+    (problem,) = report.problems
+    assert f"toxiproxy {failure}" in problem
+    assert {result.verdict for result in report.results} == {Verdict.NOT_EXERCISED}
+    assert RunReport.from_directory(tmp_path) == report
