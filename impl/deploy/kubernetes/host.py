@@ -2,7 +2,11 @@
 
 import os
 
-from callboard.host import Actor, Host, HostSettings, PostgresStore, method, persistent, run
+from callboard.host import Actor, Host, HostSettings, PostgresStore, RuntimeLimits, method, persistent, run
+
+# Active actors stay in memory, and the default of 250,000 would exceed the pod's 1 GiB. This many fill less than half
+# of it if each has 2 KB of state. For larger ones, see "Size a host's memory" in the guide's page on Kubernetes.
+SETTINGS = HostSettings(metrics="0.0.0.0:9464", limits=RuntimeLimits(activations_max=25_000))
 
 
 class Counter(Actor):
@@ -19,8 +23,8 @@ class Counter(Actor):
 
 async def main() -> None:
     """Serve until SIGTERM, then hand the actors over to the other hosts."""
-    store, settings = PostgresStore(os.environ["DATABASE_URL"]), HostSettings(metrics="0.0.0.0:9464")
-    async with Host(actors=[Counter], store=store, settings=settings) as host:
+    store = PostgresStore(os.environ["DATABASE_URL"])
+    async with Host(actors=[Counter], store=store, settings=SETTINGS) as host:
         await host.serve_until_signal()
 
 
