@@ -76,7 +76,7 @@ class Plan:
     cancel_percent: float = 0
     """See `Perturbations` for this and `delay_ms`. Cancellations occur only in the fault phase."""
     quiet: QuietKind | None = None
-    """Set if `NothingTwice` has to hold."""
+    """Set if `NoRetriesWithoutFaults` has to hold."""
     has_transfers: bool = False
     """Whether accounts also pay each other with durable messages. Needs policy `exclusive`."""
 

@@ -80,7 +80,7 @@ async def test_a_redirect_hint_expires(monkeypatch: pytest.MonkeyPatch) -> None:
 
         monkeypatch.setattr(web._invoker.pool, "send", redirect_once)
         assert await web.actor(Cart, "0").add() == 2
-        assert web._invoker.stats.healed == 1, "the client did not follow the hint exactly once"
+        assert web._invoker.stats.redirected == 1, "the client did not follow the hint exactly once"
 
 
 @pytest.mark.slow

@@ -23,9 +23,11 @@ MCIndices == 1..(MaxTerm + Cardinality(Values))
 
 Begun == Settled => \A r \in Replicas : applied[r] > 0
 
-MayStand(r, t) == IF t % 2 = 1 THEN First \in {Nobody, r} ELSE Second \in {Nobody, r}
+\* Shrinks the model: only First starts elections in odd terms, and only Second in even ones.
+\* Nobody means that any replica may.
+MayBeCandidate(r, t) == IF t % 2 = 1 THEN First \in {Nobody, r} ELSE Second \in {Nobody, r}
 
-MCTimeout(r) == term[r] < MaxTerm /\ (term[r] > 0 => Begun) /\ MayStand(r, term[r] + 1) /\ Log!Timeout(r)
+MCTimeout(r) == term[r] < MaxTerm /\ (term[r] > 0 => Begun) /\ MayBeCandidate(r, term[r] + 1) /\ Log!Timeout(r)
 
 MCPropose(r, v) == Begun /\ (\A i \in DOMAIN log[r] : log[r][i].what # v) /\ Log!Propose(r, v)
 

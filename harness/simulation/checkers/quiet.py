@@ -1,4 +1,4 @@
-"""Checks `NothingTwice` while a quiet run lasts. `monitors/retries.py` defines waste and its exemptions."""
+"""Checks `NoRetriesWithoutFaults` while a quiet run lasts. `monitors/retries.py` defines waste and its exemptions."""
 
 from __future__ import annotations
 
@@ -41,4 +41,4 @@ async def check_nothing_twice(world: World, for_ms: int) -> None:
     world.loop.timed_out = None
     if monitor.found:
         lines = (f"{waste}, {len(each)} times, first {each[0]}" for waste, each in monitor.found.items())
-        raise PropertyViolation("NothingTwice", "\n".join(lines))
+        raise PropertyViolation("NoRetriesWithoutFaults", "\n".join(lines))

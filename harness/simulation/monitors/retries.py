@@ -1,4 +1,4 @@
-"""Collects the evidence for `NothingTwice`: a fault-free cluster needs no retries.
+"""Collects the evidence for `NoRetriesWithoutFaults`: a fault-free cluster needs no retries.
 
 A quiet run has no faults, at most elections or planned membership changes. An election, host start or slot move allows
 certain kinds of wasted work for a fixed time. Any other waste is a violation.
@@ -56,7 +56,7 @@ class RetryMonitor:
 
     Attributes:
         now_s: Returns the simulated time.
-        is_quiet_run: Whether `NothingTwice` applies to this run.
+        is_quiet_run: Whether `NoRetriesWithoutFaults` applies to this run.
         is_watching: Whether waste counts now.
         found: Each occurrence, by kind.
     """

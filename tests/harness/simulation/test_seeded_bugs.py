@@ -96,7 +96,7 @@ def find_failing_seed(expected: str, plan: Plan, first: int) -> int:
         ),
         catching(
             "relays_wait_longer_for_each_leader",
-            "NothingTwice: .*a host has used up more than half",
+            "NoRetriesWithoutFaults: .*a host has used up more than half",
             evolve(
                 IDLE,
                 duration_ms=8000,

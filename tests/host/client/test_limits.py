@@ -26,7 +26,7 @@ async def test_the_owner_hint_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) 
         for number in range(20):
             assert await cluster.client.actor(Cart, str(number)).add() == 1
             assert len(cluster.client._invoker._hints) <= 2
-        assert cluster.client._invoker.stats.healed > 2
+        assert cluster.client._invoker.stats.redirected > 2
         cluster.network.heal("client", "replica-1")
         await joining
 

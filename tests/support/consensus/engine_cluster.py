@@ -55,8 +55,8 @@ class CountingLinks(Links):
 class EngineCluster(ProcessCluster):
     """Replicas with the embedded engine. A replica that crashes during a write restarts automatically.
 
-    `async with` starts and stops all replicas. Raft's properties are checked after each sync, and a violation ends the
-    body of `async with` immediately.
+    `async with` starts and stops all replicas. Raft's properties are checked at each sync and message, and a violation
+    ends the body of `async with` immediately.
 
     `options` are passed to `PysyncobjOptions`, and must not include names or addresses.
     """

@@ -56,11 +56,12 @@ class TypeStats:
 
 @define
 class CallStats:
-    """Client counters since startup. `healed` counts calls that were redirected because the local table was stale."""
+    """Client counters since startup."""
 
     local: int = 0
     remote: int = 0
     retried: int = 0
-    healed: int = 0
+    redirected: int = 0
+    """How often the client followed a host's hint to an actor's owner, because its own table was stale."""
     unanswered: int = 0
     """Calls that failed because no host served them until their deadline, or because their host's reply never came."""
