@@ -25,7 +25,7 @@ from harness.cluster.transfers import read_final_books, transfer_while
 from harness.simulation.checkers.convergence import settle
 from harness.simulation.checkers.history import run_checkers
 from harness.simulation.checkers.leaks import check_nothing_left
-from harness.simulation.checkers.quiet import check_nothing_twice
+from harness.simulation.checkers.quiet import check_no_retries
 from harness.simulation.environment.hosts import HostProcess
 from harness.simulation.environment.logs import capture_logs
 from harness.simulation.environment.perturbations import PerturbedLoop
@@ -174,7 +174,7 @@ class Run:
         world.recorder.phase = Phase.DURING
         self.faults.schedule()
         if self.plan.quiet:
-            await check_nothing_twice(world, self.plan.duration_ms)
+            await check_no_retries(world, self.plan.duration_ms)
         else:
             await asyncio.sleep(self.plan.duration_ms / 1000)
         await self.faults.heal()

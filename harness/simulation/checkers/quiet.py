@@ -16,7 +16,7 @@ REGULAR_TIMEOUTS = frozenset({Watch.wait.__qualname__, ChangeNotifier.wait.__qua
 """Functions that time out by design: the watch heartbeat, and the retry backoff (counted as `Waste.RETRIED`)."""
 
 
-async def check_nothing_twice(world: World, for_ms: int) -> None:
+async def check_no_retries(world: World, for_ms: int) -> None:
     """Watch the cluster for `for_ms`, then raise `PropertyViolation` if any work was wasted."""
     monitor = world.quiet
 
