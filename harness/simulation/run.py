@@ -241,8 +241,11 @@ class Run:
         )  # in case a clock jump was corrected
         until_s = world.loop.time() + bound_ms / 1000
         since_ms = world.loop.wall_ms()
+        message_crashes = 0  # a message also waits out the crashes of others in its line
         while due := [each for each in world.store.reminders() if each.due_at_ms <= since_ms]:
-            if world.loop.time() > until_s + REMINDERS.compute_crash_backoff_ms(due[0].unfinished) / 1000:
+            message_crashes = max([message_crashes, *(each.unfinished for each in due if is_message(each.name))])
+            crashes = message_crashes if is_message(due[0].name) else due[0].unfinished
+            if world.loop.time() > until_s + REMINDERS.compute_crash_backoff_ms(crashes) / 1000:
                 text = f"{due[0].name} of {due[0].key} was due at {due[0].due_at_ms}, and is over {bound_ms} ms late"
                 raise PropertyViolation("MessagesArrive" if is_message(due[0].name) else "RemindersFire", text)
             await asyncio.sleep(0.1)

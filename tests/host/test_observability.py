@@ -25,6 +25,7 @@ from callboard.host import (
     MemoryStore,
     OwnedKey,
     PostgresStore,
+    ReminderQuery,
     method,
     owned,
 )
@@ -167,6 +168,39 @@ async def test_a_chain_of_calls_is_one_trace(spans: InMemorySpanExporter) -> Non
         await cluster.advance(2000)
         named = {span.name: span for span in spans.get_finished_spans() if span.kind.name == "SERVER"}
         assert named["Order/timer"].parent is None, "the timer joined the trace of the turn that started it"
+
+
+async def test_a_message_links_to_its_sender_and_carries_no_baggage(spans: InMemorySpanExporter) -> None:
+    seen: list[object] = []
+
+    class Relay(Actor):
+        sends_messages = True
+
+        @method
+        async def send(self) -> None:
+            await self.context.send(Relay, "b").receive()
+
+        @method
+        async def receive(self) -> None:
+            seen.append(baggage.get_baggage("request"))
+            if len(seen) == 1:
+                raise ConnectionError
+
+    async with ActorTestCluster(actors=[Relay], hosts=2) as cluster:
+        if cluster.owner(Relay, "a") == cluster.owner(Relay, "b"):
+            await cluster.move(Relay, "b")
+        for _ in range(2):
+            token = context.attach(baggage.set_baggage("request", "secret"))
+            await cluster.client.actor(Relay, "a").send()
+            context.detach(token)
+        rows = await cluster.store.list_reminders(ReminderQuery("default", "Relay", with_messages=True))
+        assert [b"secret" in row.payload for row in rows] == [False, False]
+        await cluster.advance(2000)
+    first, second = (span.context.span_id for span in spans.get_finished_spans() if span.kind.name == "SERVER")
+    received = [span for span in spans.get_finished_spans() if span.kind.name == "CONSUMER"]
+    assert [[link.context.span_id for link in span.links] for span in received] == [[first], [first], [second]]
+    assert {(span.name, span.parent) for span in received} == {("process Relay/receive", None)}
+    assert seen == [None] * 3
 
 
 @pytest.mark.slow

@@ -5,9 +5,11 @@
 (*                                                                           *)
 (* Calls and commits may be lost, repeated or late, and may come from former *)
 (* owners. Not modelled: the receiver's versions and all fencing tokens      *)
-(* (FencedCommits), overlapping turns (spec/model/turns.py) and backoff.     *)
+(* (FencedCommits), overlapping turns (spec/model/turns.py), backoff, and    *)
+(* the other pairs, which compete for the receiver and the host's memory.    *)
 (*                                                                           *)
-(* In the code: host/runtime/reminders/messages.py, host/stores/base.py.     *)
+(* Above an action, @code names its Python function, and @check a model in   *)
+(* which TLC takes it. Trace validation does not cover this module.          *)
 EXTENDS Naturals, Sequences
 
 CONSTANT MaxVersion  \* the sender sends nothing from this version on
@@ -24,25 +26,32 @@ VARIABLES
   \* @owner: host
   unconfirmed,  \* the message whose commit the sender's host awaits, or 0
   delivering,   \* whether that host is looking for rows
+  rescans,      \* whether it has scheduled an early scan
   \* @owner: ghost
   moved         \* whether the sender has had an earlier host
 
 store == <<sent, version, rows, received>>
-host == <<unconfirmed, delivering, moved>>
+host == <<unconfirmed, delivering, rescans, moved>>
 vars == <<store, host, sends, calls, runs>>
 
 Init ==
   /\ sent = 0 /\ version = 0 /\ rows = {} /\ received = <<>>
   /\ sends = {} /\ calls = {} /\ runs = {}
-  /\ unconfirmed = 0 /\ delivering = FALSE /\ moved = FALSE
+  /\ unconfirmed = 0 /\ delivering = FALSE /\ rescans = FALSE /\ moved = FALSE
 
+\* @code: impl/callboard/host/runtime/messages/delivery.py::MessageDelivery.add
+\* @check: tla/check DurableMessages
 \* @actor: host
 Send ==
   /\ unconfirmed = 0 /\ version < MaxVersion
   /\ sends' = sends \cup {[message |-> sent + 1, expected |-> version]}
   /\ unconfirmed' = sent + 1 /\ delivering' = TRUE
-  /\ UNCHANGED <<store, moved, calls, runs>>
+  /\ UNCHANGED <<store, rescans, moved, calls, runs>>
 
+\* @code: impl/callboard/host/stores/base.py::MemoryStore.commit
+\* @code: impl/callboard/host/stores/postgres.py::PostgresStore.commit
+\* @code: impl/callboard/host/stores/sqlite.py::SqliteStore.commit
+\* @check: tla/check DurableMessages
 \* @actor: store
 StoreSend(c) ==
   /\ c.expected = version /\ version' = version + 1
@@ -51,38 +60,64 @@ StoreSend(c) ==
 
 (* The response arrives, or an empty commit takes the expected version. The  *)
 (* message is never written again, because it may have been delivered.       *)
+\* @code: impl/callboard/host/runtime/messages/delivery.py::MessageDelivery._resolve_doubts
+\* @check: tla/check DurableMessages
 \* @actor: host
 Settle ==
   /\ unconfirmed # 0 /\ unconfirmed' = 0
   /\ version' = IF sent < unconfirmed THEN version + 1 ELSE version
   /\ sends' = sends
-  /\ UNCHANGED <<sent, rows, received, delivering, moved, calls, runs>>
+  /\ UNCHANGED <<sent, rows, received, delivering, rescans, moved, calls, runs>>
 
+\* @code: impl/callboard/host/runtime/messages/delivery.py::MessageDelivery._attempt
+\* @check: tla/check DurableMessages
 \* @actor: host
 Call(m) ==
   /\ delivering /\ \A other \in rows : m <= other
   /\ calls' = calls \cup {m}
   /\ UNCHANGED <<store, host, sends, runs>>
 
+\* @code: impl/callboard/host/runtime/messages/delivery.py::MessageDelivery._deliver_all
+\* @check: tla/check DurableMessages
 \* @actor: host
 StopDelivering ==
   /\ rows = {} /\ unconfirmed = 0 /\ delivering' = FALSE
+  /\ UNCHANGED <<store, unconfirmed, rescans, moved, sends, calls, runs>>
+
+(* The host needs its memory for other pairs, and leaves this one to a scan. *)
+\* @code: impl/callboard/host/runtime/messages/delivery.py::MessageDelivery._must_make_room
+\* @check: tla/check DurableMessages
+\* @actor: host
+Unload ==
+  /\ delivering /\ unconfirmed = 0
+  /\ delivering' = FALSE /\ rescans' = TRUE
   /\ UNCHANGED <<store, unconfirmed, moved, sends, calls, runs>>
 
 \* @actor: environment
 Move ==
-  /\ moved' = TRUE /\ unconfirmed' = 0 /\ delivering' = FALSE
+  /\ moved' = TRUE /\ unconfirmed' = 0 /\ delivering' = FALSE /\ rescans' = FALSE
   /\ UNCHANGED <<store, sends, calls, runs>>
 
+\* @code: impl/callboard/host/runtime/reminders/scanner.py::ReminderScanner._scan_run
+\* @check: tla/check DurableMessages
 \* @actor: host
 Scan ==
-  /\ rows # {} /\ delivering' = TRUE
+  /\ delivering' = (delivering \/ rows # {}) /\ rescans' = FALSE
   /\ UNCHANGED <<store, unconfirmed, moved, sends, calls, runs>>
 
-(* The code first looks for the row, which only saves needless runs.         *)
+(* The code first looks for the row. That saves needless runs, and keeps a   *)
+(* deleted receiver deleted: a repeated call would activate it, and          *)
+(* on_activate could store a new state. Deletion is not modelled. The        *)
+(* receiver's host may also return a call without running it.                *)
+\* @code: impl/callboard/host/runtime/turns/lifecycle.py::Lifecycle.is_undelivered
+\* @check: tla/check DurableMessages
 \* @actor: host
 Run(m) == runs' = runs \cup {m} /\ UNCHANGED <<store, host, sends, calls>>
 
+\* @code: impl/callboard/host/stores/base.py::MemoryStore.commit
+\* @code: impl/callboard/host/stores/postgres.py::PostgresStore.commit
+\* @code: impl/callboard/host/stores/sqlite.py::SqliteStore.commit
+\* @check: tla/check DurableMessages
 \* @actor: store
 StoreRun(m) ==
   /\ m \in rows /\ rows' = rows \ {m}
@@ -95,7 +130,7 @@ Deliver ==
   \/ \E m \in runs : StoreRun(m)
 
 Next ==
-  \/ Send \/ Settle \/ StopDelivering \/ Move \/ Scan \/ Deliver
+  \/ Send \/ Settle \/ StopDelivering \/ Unload \/ Move \/ Scan \/ Deliver
   \/ \E c \in sends : StoreSend(c)
 
 Spec == Init /\ [][Next]_vars /\ SF_vars(Deliver) /\ WF_vars(Scan)
@@ -105,8 +140,9 @@ MessagesApplyOnce ==
   /\ received = [m \in 1..Len(received) |-> m]
   /\ Len(received) <= sent /\ rows = (Len(received) + 1)..sent
 
-(* Only a former host's messages wait for a scan, which can take an hour.    *)
-DeliveryNeedsNoScan == rows # {} /\ ~moved => delivering
+(* Only a former host's messages wait for a periodic scan, which can take an *)
+(* hour.                                                                     *)
+DeliveryNeedsNoScan == rows # {} /\ ~moved => delivering \/ rescans
 
 MessagesArrive == <>[](Len(received) = sent)
 ===============================================================================

@@ -228,4 +228,8 @@ def _collect_actor_types(stats: Stats) -> Iterable[Metric]:
         for name, method in tuple(of_type.methods.items()):
             runs.add_metric([kind, name], method.runs.list_buckets(), method.runs.total_s)
             failed.add_metric([kind, name], method.failed)
-    return active, waiting, waits, runs, failed
+    what = "Time from sending a message until it took effect, by the sender's type"
+    ages = HistogramMetricFamily("callboard_host_message_age_seconds", what, labels=by_type)
+    for kind, histogram in stats.message_ages.items():
+        ages.add_metric([kind], histogram.list_buckets(), histogram.total_s)
+    return active, waiting, waits, runs, failed, ages

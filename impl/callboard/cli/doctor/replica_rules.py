@@ -555,8 +555,8 @@ def _check_reported_problems(found: DiagnosticReport) -> Iterator[Finding]:
         remedy = "Look for the cause in the log of that host or, after a crash, of the lost hosts."
         if ": message" in problem:
             remedy = (
-                "`callboard actor show TYPE ID` of the sender has the error, and the receiver's host logs any "
-                "traceback. Fix the cause, or use `callboard actor drop-message`."
+                "`callboard actor show TYPE ID` of the sender has the backlog and any error, and the receiver's "
+                "host logs any traceback. Fix the cause, or use `callboard actor drop-message`."
             )
         yield Finding(f"{problem[0].upper()}{problem[1:]}.", remedy)
 

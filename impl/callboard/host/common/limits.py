@@ -17,7 +17,7 @@ from callboard.host.common.errors import (
     ReentrancyError,
     StoreUnavailableError,
 )
-from callboard.host.common.stats import TypeStats
+from callboard.host.common.stats import Histogram, TypeStats
 from callboard.host.common.validation import check_numbers
 
 FAILURES: dict[type[Exception], str] = {
@@ -137,6 +137,8 @@ class Stats:
 
     types: dict[str, TypeStats] = field(factory=dict)
     deactivations: dict[str, int] = field(factory=dict)
+    message_ages: dict[str, Histogram] = field(factory=dict)
+    """For each type that sends messages: their ages at delivery."""
     failed_lease_checks: int = 0
     stale_rejected: int = 0
     cancelled: int = 0

@@ -43,17 +43,24 @@ class Message(msgspec.Struct, frozen=True):
     arguments: bytes
     error: str = ""
     """Why the last attempt failed, beginning with the name of the exception's class."""
+    trace_context: dict[str, str] = {}
+    """The span that sent the message, if its host traces."""
 
 
 def build_row(sender: ActorKey, message: Message, token: str, now_ms: int) -> Reminder:
     """Return a message's row. Its name is just the queue, until `number_row` completes it."""
-    queue = f"{MESSAGE_PREFIX}{_digest(message.actor_type)}:{_digest(message.actor_id)}:"
+    queue = name_queue(message.actor_type, message.actor_id)
     return Reminder(sender, queue, 0, None, msgspec.msgpack.encode(message), token, _SCHEDULE, set_ms=now_ms)
+
+
+def name_queue(actor_type: str, actor_id: str) -> str:
+    """Return the queue of any sender's messages to this receiver."""
+    return f"{MESSAGE_PREFIX}{_digest(actor_type)}:{_digest(actor_id)}:"
 
 
 def number_row(row: Reminder, version: int, index: int) -> Reminder:
     """Give a row from `build_row` its place in its queue."""
-    return evolve(row, name=f"{row.name}{version:016x}:{index:04x}")
+    return evolve(row, name=f"{row.name}{version:016x}:{index:08x}")
 
 
 def _digest(text: str) -> str:

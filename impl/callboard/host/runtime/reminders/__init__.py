@@ -21,5 +21,5 @@ plus the delay of that write. Occurrences missed while the actor had no owner ar
 a clock that was far ahead is recomputed.
 
 `scanner` finds stored reminders, `queue` orders them by time, `delivery` runs them, and `service` is what actors call.
-Durable messages are stored as reminder rows, so the same scan finds them. `messages` delivers them.
+Durable messages are stored as reminder rows, so the same scan finds them. The package `messages` delivers them.
 """

@@ -11,6 +11,7 @@ from typing import Any, ClassVar
 
 import pytest
 from attrs import evolve
+from prometheus_client import CollectorRegistry
 
 from callboard.host import (
     Actor,
@@ -20,6 +21,7 @@ from callboard.host import (
     CallError,
     Host,
     MemoryStore,
+    MessageLimitError,
     Policy,
     Reminder,
     ReminderQuery,
@@ -66,6 +68,12 @@ class Stock(Actor):
                 await asyncio.sleep(60)
 
     @method
+    async def work(self, number: int, duration_ms: int) -> None:
+        self.runs.append(number)
+        await asyncio.sleep(duration_ms / 1000)
+        self.taken.append(number)
+
+    @method
     async def read(self) -> list[int]:
         return self.taken
 
@@ -109,6 +117,18 @@ class Customer(Actor):
         return self.orders
 
     @method
+    async def assign(self, articles: list[str], number: int, duration_ms: int) -> None:
+        for article in articles:
+            await self.context.send(Stock, article).work(number, duration_ms)
+
+    @method
+    async def bounce(self, other: str, widths: list[int]) -> None:
+        """Send `widths[0]` messages to the other customer, which answers each with `widths[1]`, and so on."""
+        self.orders += 1
+        for _ in range(widths[0] if widths else 0):
+            await self.context.send(Customer, other).bounce(self.context.actor_id, widths[1:])
+
+    @method
     async def run(self) -> str:
         return repr(await Customer.script(self.context))
 
@@ -124,7 +144,7 @@ def reset() -> None:
 
 
 async def list_pending(cluster: ActorTestCluster) -> tuple[Reminder, ...]:
-    return await cluster.store.list_reminders(ReminderQuery("default", "Customer"))
+    return await cluster.store.list_reminders(ReminderQuery("default", "Customer", with_messages=True))
 
 
 def list_problems(cluster: ActorTestCluster) -> list[str]:
@@ -134,6 +154,15 @@ def list_problems(cluster: ActorTestCluster) -> list[str]:
 async def add_receivers(cluster: ActorTestCluster) -> None:
     cluster._actors = [Stock]
     await cluster.add_host()
+
+
+async def advance_with_restarts(cluster: ActorTestCluster, duration_s: int, sender_hosts: int = 1) -> None:
+    """Replace the receivers' host whenever it has crashed."""
+    for _ in range(duration_s // 5):
+        await cluster.advance(5000)
+        if sum(each.alive for name, each in cluster.processes.items() if name.startswith("host")) == sender_hosts:
+            name = cluster._next_name()
+            cluster._start_process(name).start(cluster._start_host(name))
 
 
 @slow
@@ -147,10 +176,11 @@ async def test_a_sender_answers_while_its_receiver_is_down() -> None:
             await alice.order("tea", [])
             assert cluster.clock.now_ms() == began_ms
         assert "NotServedError" in list_problems(cluster)[0]
-        with pytest.raises(SaveFailedError, match="more than 1000 undelivered"):
+        with pytest.raises(SaveFailedError, match="more than 1000 undelivered") as at_commit:
             await alice.order("milk", [0] * 851)
-        with pytest.raises(ActorFailedError, match="more than 1000 undelivered"):
+        with pytest.raises(ActorFailedError, match="more than 1000 undelivered") as at_send:
             await alice.order("milk", [0] * 1001)
+        assert type(at_commit.value.__cause__) is type(at_send.value.__cause__) is MessageLimitError
         assert await alice.order("tea", [150]) == 151
         await add_receivers(cluster)
         await cluster.until(lambda: Stock.runs == list(range(151)))
@@ -205,6 +235,176 @@ async def test_a_message_that_crashes_its_host_backs_off(shares_host: bool) -> N
         await cluster.store.delete_reminder(row.key, row.name, fence=0)
         await cluster.advance(60_000)
         assert Stock.runs[3:] == [14]
+
+
+@slow
+@pytest.mark.parametrize(("hosts", "crashes_max"), [(1, 8), (3, 16)])
+async def test_a_receiver_that_crashes_its_host_delays_its_whole_line(hosts: int, crashes_max: int) -> None:
+    Stock.fault = "crashes"
+    async with ActorTestCluster([Customer], hosts=hosts) as cluster:
+        await add_receivers(cluster)
+        for number in range(30):
+            await cluster.client.actor(Customer, str(number)).order("tea", [13])
+            await advance_with_restarts(cluster, 5, hosts)
+        await advance_with_restarts(cluster, 450, hosts)
+        assert sum(not process.alive for process in cluster.processes.values()) <= crashes_max
+        Stock.fault = ""
+        await advance_with_restarts(cluster, 320, hosts)  # a minute to notice the receiver's last move, and the delay
+        assert await cluster.client.actor(Stock, "tea").read() == [13] * 30
+
+
+@slow
+async def test_one_message_that_crashes_its_host_does_not_delay_the_line() -> None:
+    Stock.fault = "crashes"
+    async with ActorTestCluster([Customer]) as cluster:
+        await add_receivers(cluster)
+        await cluster.client.actor(Customer, "alice").order("tea", [13])
+        await advance_with_restarts(cluster, 100)
+        await cluster.client.actor(Customer, "bob").order("tea", [1])
+        await cluster.advance(100)
+        assert Stock.runs == [13, 13, 13, 1]
+
+
+@slow
+@pytest.mark.parametrize("hosts", [1, 3])
+async def test_a_backlog_drains_at_the_receivers_capacity_and_leaves_room_for_calls(hosts: int) -> None:
+    async with ActorTestCluster([Customer], hosts=hosts) as cluster:
+        await add_receivers(cluster)
+        for number in range(12):
+            await cluster.client.actor(Customer, str(number)).assign(["tea"], number, 6000)
+        began_ms = cluster.clock.now_ms()
+        while len(await cluster.client.actor(Stock, "tea").read()) < 12:
+            await cluster.advance(500)
+            assert cluster.clock.now_ms() - began_ms < 13 * 6000
+        assert sorted(Stock.runs) == list(range(12))
+
+
+@slow
+async def test_a_standing_queue_of_calls_does_not_starve_messages() -> None:
+    async def call() -> None:
+        while 1 not in Stock.runs:
+            await cluster.client.actor(Stock, "tea").work(0, 500)
+
+    async with ActorTestCluster([Customer, Stock]) as cluster:
+        callers = asyncio.gather(*(call() for _ in range(5)))
+        await cluster.advance(1000)
+        await cluster.client.actor(Customer, "alice").order("tea", [1])
+        await asyncio.wait_for(callers, 10)
+
+
+@slow
+@pytest.mark.parametrize("article", ["another", "49"])
+async def test_senders_take_turns(article: str) -> None:
+    limits = RuntimeLimits(reminders=ReminderSettings(deliveries_max=2))
+    async with ActorTestCluster([Customer, Stock], limits=limits) as cluster:
+        for name in ("alice", "bob"):
+            await cluster.client.actor(Customer, name).assign([str(number) for number in range(50)], 0, 500)
+        await cluster.client.actor(Customer, "carol").order(article, [1])
+        await cluster.advance(2000)
+        assert 1 in Stock.runs
+
+
+@slow
+@pytest.mark.parametrize(
+    ("fault", "receivers", "article"), [("raises", 30, "tea"), ("raises", 1, "0"), ("hangs", 1, "tea")]
+)
+async def test_failing_pairs_leave_room_for_the_others(fault: str, receivers: int, article: str) -> None:
+    Stock.fault = fault
+    limits = RuntimeLimits(reminders=ReminderSettings(loaded_max=20))
+    async with ActorTestCluster([Customer, Stock], limits=limits) as cluster:
+        for number in range(30):
+            await cluster.client.actor(Customer, str(number)).order(str(number % receivers), [13])
+        await cluster.advance(1000)
+        await cluster.client.actor(Customer, "alice").order(article, [1])
+        await cluster.advance(100)
+        assert 1 in Stock.runs
+        Stock.fault = ""
+        await cluster.advance(300_000)
+        assert await list_pending(cluster) == ()
+
+
+@slow
+async def test_scans_do_not_always_load_the_same_failing_pairs() -> None:
+    Stock.fault = "raises"
+    limits = RuntimeLimits(reminders=ReminderSettings(loaded_max=4))
+    *others, last = sorted("abcdefgh", key=lambda name: ActorKey("default", "Customer", name).position)
+    async with ActorTestCluster([Customer], limits=limits) as cluster:
+        for name in others:
+            await cluster.client.actor(Customer, name).order(name, [13])
+        await cluster.client.actor(Customer, last).order("tea", [1])
+        await add_receivers(cluster)
+        await cluster.advance(1_200_000)
+        assert 1 in Stock.runs
+
+
+@slow
+async def test_a_senders_host_that_stops_cuts_off_no_method() -> None:
+    async with ActorTestCluster([Customer], hosts=2) as cluster:
+        await add_receivers(cluster)
+        await cluster.client.actor(Customer, "alice").assign(["tea", "tea"], 1, 5000)
+        await cluster.advance(100)
+        await cluster.stop(cluster.owner(Customer, "alice"))
+        await cluster.advance(20_000)
+        assert Stock.runs == await cluster.client.actor(Stock, "tea").read() == [1, 1]
+
+
+@slow
+@pytest.mark.parametrize(
+    ("pairs", "widths"), [(["aa"], [40, 30]), (["ab", "ba"], [1000, 1]), (["ab"], [1, 1100])], ids=str
+)
+async def test_the_limit_does_not_apply_to_a_messages_own_turn(pairs: list[str], widths: list[int]) -> None:
+    async with ActorTestCluster([Customer]) as cluster:
+        await asyncio.gather(*(cluster.client.actor(Customer, pair[0]).bounce(pair[1], widths) for pair in pairs))
+        await cluster.advance(5000)
+        turns = sum([await cluster.client.actor(Customer, name).order("tea", []) for name in "ab"])
+        assert turns == len(pairs) * (1 + widths[0] + widths[0] * widths[1])
+
+
+@slow
+async def test_a_backlog_is_reported_and_its_ages_are_measured() -> None:
+    """The pairs wait for their turn for minutes, during which they do not read their rows."""
+    async with ActorTestCluster([Customer, Stock]) as cluster:
+        for name in "abcdefgh":
+            await cluster.client.actor(Customer, name).assign(["tea"] * 20, 0, 6000)
+        await cluster.advance(590_000)
+        await cluster.client.actor(Customer, "recent").assign(["tea"] * 20, 0, 6000)
+        assert list_problems(cluster) == []
+        await cluster.advance(45_000)
+        expected = [f"messages from Customer/{name} to Stock/tea are falling behind" for name in "abcdefgh"]
+        for _ in range(30):
+            assert list_problems(cluster) == expected, "a label that changes would never fire the alert"
+            await cluster.advance(5000)
+        await cluster.advance(400_000)
+        assert list_problems(cluster) == []
+        registry = CollectorRegistry()
+        registry.register(cluster.hosts["host-1"].metrics)
+        name = "callboard_host_message_age_seconds_bucket"
+        counts = [registry.get_sample_value(name, {"actor_type": "Customer", "le": le}) for le in ("10.0", "+Inf")]
+        assert counts == [1, 180]
+
+
+async def test_a_backlog_keeps_its_order() -> None:
+    """Both numbers in the rows' names gain a hexadecimal digit."""
+    async with ActorTestCluster([Customer]) as cluster:
+        alice = cluster.client.actor(Customer, "alice")
+        for number in range(18):
+            await alice.order("tea", [number])
+        await alice.order("tea", list(range(18, 36)))
+        await add_receivers(cluster)
+        await cluster.until(lambda: len(Stock.runs) == 36)
+        assert Stock.runs == list(range(36))
+
+
+async def test_a_message_works_only_on_its_own_receiver() -> None:
+    async with ActorTestCluster([Customer, Stock]) as cluster:
+        Stock.fault = "raises"
+        await cluster.client.actor(Customer, "alice").order("tea", [13])
+        await cluster.advance(100)
+        Stock.fault = ""
+        (row,) = await list_pending(cluster)
+        arguments = mark_as_message(decode_row(row).arguments, MessageId(row.key, row.name, row.token))
+        await cluster.client.call("Stock", "milk", "take", arguments)
+        assert (Stock.runs, await list_pending(cluster)) == ([13], (row,))
 
 
 @slow
@@ -297,10 +497,7 @@ async def test_a_message_does_not_keep_crashing_beside_another() -> None:
         await cluster.add_host()
         await cluster.client.actor(Customer, "bob").run()
         await cluster.client.actor(Customer, "alice").order("tea", [13])
-        for second in range(100):
-            await cluster.advance(1000)
-            if not any(process.alive for name, process in cluster.processes.items() if name.startswith("new")):
-                cluster._start_process(f"new-{second}").start(cluster._start_host(f"new-{second}"))
+        await advance_with_restarts(cluster, 100)
         assert [row.key.actor_id for row in await list_pending(cluster)] == ["alice"]
 
 
@@ -352,6 +549,7 @@ async def test_messages_are_hidden_from_reminders_and_outlive_their_sender() -> 
     async with ActorTestCluster([Customer]) as cluster:
         alice = cluster.client.actor(Customer, "alice")
         await alice.order("tea", [1])
+        assert await cluster.store.list_reminders(ReminderQuery("default", "Customer")) == ()
         Customer.script = lambda context: context.reminders()
         assert await alice.run() == "()"
         Customer.script = lambda context: context.delete()

@@ -1,0 +1,318 @@
+"""Runs a task for each pair that has messages, which reads the pair's first row and calls the receiver.
+
+The receiver's commit deletes the row, or fails if the row is gone. Repeated and late calls are therefore harmless, and
+delivery needs neither a lease nor a turn of the sender. As for a reminder, each attempt is recorded before it starts,
+so that a method which crashes the sender's own host backs off too.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Callable, Coroutine, Iterable, Iterator
+from contextlib import ExitStack, suppress
+from contextvars import Context
+from typing import Any
+from weakref import WeakValueDictionary
+
+from attrs import evolve
+
+from callboard.host.actor.definition import NOT_YET, mark_as_message
+from callboard.host.client.invoker import Invoker
+from callboard.host.common.errors import ActorFailedError, CallError, StoreError
+from callboard.host.common.limits import ReminderSettings, Stats
+from callboard.host.common.logs import get_logger
+from callboard.host.runtime.calls.dispatcher import Dispatcher
+from callboard.host.runtime.messages.findings import Findings
+from callboard.host.runtime.messages.pairs import Backoff, Line, Pair
+from callboard.host.stores.base import ActorKey, MessageId, Reminder
+from callboard.host.stores.messages import Message, MessageStore, decode_row, get_queue, get_type_digest, with_error
+from callboard.system import System
+from callboard.util.log_throttle import LogThrottle
+from callboard.util.permits import Permits
+
+log = get_logger(__name__)
+
+SLOW_CALL_MS = 1_000
+"""A call that has taken this long no longer counts towards `deliveries_max`. Its timeout still bounds it."""
+AGE_CHECK_MS = 30_000
+
+
+class MessageDelivery:
+    """Delivers the messages of the senders in `slots`. For a pair that has no room in memory, it calls `rescan`."""
+
+    def __init__(
+        self,
+        *,
+        system: System,
+        store: MessageStore,
+        settings: ReminderSettings,
+        stats: Stats,
+        invoker: Invoker,
+        dispatcher: Dispatcher,
+        rescan: Callable[[], None],
+    ) -> None:
+        self._clock = system.clock
+        self._store = store
+        self._settings = settings
+        self._stats = stats
+        self._invoker = invoker
+        self._dispatcher = dispatcher
+        self._rescan = rescan
+        self._backoff = Backoff(system, settings)
+        self._findings = Findings(system.clock, store)
+        self._throttle = LogThrottle(after_s=0)
+
+        self.slots: set[tuple[str, int]] = set()
+        """The scanner keeps these up to date."""
+        self._pairs = defaultdict[str, dict[tuple[ActorKey, str], Pair]](dict)
+        """By the receiver's type, so that a type that is down cannot use up `loaded_max` for the others."""
+        self._lines: dict[str, Line] = {}
+        """By the name of their queues."""
+        self._permits = defaultdict[tuple[str, bool], Permits](lambda: Permits("messages", settings.deliveries_max))
+        """By the receiver's type, and apart for retries, so that failing messages do not hold up the others."""
+        self._sender_locks = WeakValueDictionary[tuple[ActorKey, Permits], asyncio.Lock]()
+        self._attempts: dict[Pair, Reminder] = {}
+        """The rows of the running calls, as they would be without counting that call as unfinished."""
+
+        self._tasks: dict[asyncio.Task[None], None] = {}
+        self._calling: set[asyncio.Task[Any] | None] = set()
+        """The tasks that wait for a receiver."""
+        self._checks_ages = False
+        self._stopped = False
+
+    # -- pairs in memory
+
+    # @spec: tla/stores/DurableMessages.tla::Send
+    def add(self, row: Reminder, slot: int, *, confirmed: bool = True) -> None:
+        """Deliver the queue of a row that a scan has found, or that a commit has or may have stored."""
+        queue = get_queue(row.name)
+        pairs = self._pairs[get_type_digest(queue)]
+        pair = pairs.get((row.key, queue))
+        if pair is None:
+            line = self._lines.get(queue) or Line()
+            if self._measure_usage(queue, line) >= 1:
+                self._rescan()
+                self._log_delay(row.key, f"{len(pairs)} pairs of actors have messages to one type; more must wait")
+                return
+            self._lines[queue] = line
+            line.size += 1
+            pair = pairs[row.key, queue] = Pair(row.key, queue, slot, line, row.set_ms)
+            self._backoff.reset(pair, row.unfinished)  # the line must know of crashes before its other pairs start
+            self._start(self._deliver_all(pair))
+            if not self._checks_ages:
+                self._checks_ages = True
+                self._start(self._check_ages())
+        pair.sent_ms = min(pair.sent_ms, row.set_ms)
+        pair.may_have_rows = True
+        pair.doubts += not confirmed
+
+    def _remove(self, pair: Pair) -> None:
+        del self._pairs[get_type_digest(pair.queue)][pair.sender, pair.queue]
+        self._findings.forget(pair)
+        pair.line.size -= 1
+        if not pair.line.size:
+            del self._lines[pair.queue]
+
+    def _owns(self, pair: Pair) -> bool:
+        return not self._stopped and (pair.sender.actor_type, pair.slot) in self.slots
+
+    def _measure_usage(self, queue: str, line: Line) -> float:
+        """Return the share that is used of the room for a receiver's type, or for the receiver if that is greater."""
+        # Behind a receiver that hangs, pairs can wait for hours before they fail, so a line gets only half the room.
+        return max(len(self._pairs[get_type_digest(queue)]), 2 * line.size) / self._settings.loaded_max
+
+    # @spec: tla/stores/DurableMessages.tla::Unload
+    def _must_make_room(self, pair: Pair) -> bool:
+        """Return whether a pair should wait out its backoff in the store, so that failing pairs cannot fill memory."""
+        # A scan could come before a late commit. And it would restart the delay after a crash, which would never end.
+        if pair.doubts or pair.crashes:
+            return False
+        return self._measure_usage(pair.queue, pair.line) > 0.5
+
+    # -- a pair's task
+
+    # @spec: tla/stores/DurableMessages.tla::StopDelivering
+    async def _deliver_all(self, pair: Pair) -> None:
+        await asyncio.sleep(0)  # an eager task would run in the middle of the sender's commit
+        while pair.may_have_rows and self._owns(pair):
+            try:
+                await self._take_turn(pair)
+            except Exception as error:  # noqa: BLE001  # whatever a store raises, the messages must not be forgotten
+                pair.may_have_rows = True
+                self._backoff.record_failure(pair)
+                self._findings.record_error(pair, error)
+                self._log_delay(pair.sender, str(error))
+            wait_ms = self._backoff.get_wait_ms(pair) if pair.may_have_rows and self._owns(pair) else 0
+            if wait_ms > 0 and self._must_make_room(pair):
+                self._rescan()
+                break
+            # Even a long backoff reads the store regularly, because an operator may have dropped the message.
+            await asyncio.sleep(min(wait_ms, self._settings.retry_max_ms) / 1000)
+        self._remove(pair)
+
+    async def _take_turn(self, pair: Pair) -> None:
+        """Wait for one of the host's permits and a place in the line, and attempt the first message if it is due."""
+        is_retry = pair.failures > 0
+        permits = self._permits[get_type_digest(pair.queue), is_retry]
+        places = pair.line.retry_places if is_retry else pair.line.places
+        if permits.exhausted:
+            # Only one pair of each sender waits for a permit, so senders take turns. The others hold no place yet:
+            # two senders with many receivers would otherwise block the lines of them all.
+            async with self._sender_locks.setdefault((pair.sender, permits), asyncio.Lock()):
+                await permits.acquire()
+        else:
+            permits.take()
+        must_wait = places.exhausted
+        if must_wait:  # a long line must not keep the permits from other receivers
+            permits.release()
+        await places.acquire()
+        try:
+            if must_wait:
+                await permits.acquire()
+            with ExitStack() as permit:
+                permit.callback(permits.release)
+                row = await self._load_first(pair) if self._owns(pair) else None
+                if row is not None and self._backoff.get_wait_ms(pair) <= 0:
+                    await self._attempt(pair, row, permit.close)
+        finally:
+            places.release()
+
+    async def _load_first(self, pair: Pair) -> Reminder | None:
+        pair.may_have_rows = False
+        row = await self._store.load_message(pair.sender, pair.queue)
+        if row is None:
+            self._findings.forget(pair)
+            await self._resolve_doubts(pair)
+            self._backoff.reset(pair, 0)
+            return None
+        pair.may_have_rows = True
+        if row.token == pair.acknowledged:  # without a backoff, this would be a busy loop
+            pair.acknowledged = ""
+            raise StoreError(f"message {row.token} is still stored after its delivery: do all hosts use one store?")
+        if row.token != pair.first:
+            pair.first = row.token
+            pair.sent_ms = row.set_ms
+            self._backoff.reset(pair, row.unfinished)
+            self._findings.record_attempts(pair, row)
+        if pair.line.suspects:
+            message = decode_row(row)
+            self._backoff.follow_receiver(pair.line, self._invoker.get_owner(message.actor_type, message.actor_id))
+        return row
+
+    # @spec: tla/stores/DurableMessages.tla::Settle
+    async def _resolve_doubts(self, pair: Pair) -> None:
+        """Make sure that no late commit can add to a queue that looks empty, and then have it read again."""
+        if doubts := pair.doubts:
+            activation = self._dispatcher.activate(pair.sender.actor_type, pair.sender.actor_id)
+            await activation.transaction.synchronize()
+            pair.doubts -= doubts
+            pair.may_have_rows = True
+
+    # @spec: tla/stores/DurableMessages.tla::Call
+    async def _attempt(self, pair: Pair, row: Reminder, release_permit: Callable[[], None]) -> None:
+        message = decode_row(row)
+        arguments = mark_as_message(message.arguments, MessageId(row.key, row.name, row.token))
+        pair.crashes = min(pair.crashes, row.unfinished)  # a former owner may have corrected the count
+        pair.crashes = max(pair.crashes, pair.line.crashes)  # or each pair would begin with the shortest delay
+        row = evolve(row, attempts=row.attempts + 1, unfinished=pair.crashes)
+        await self._store.update_message(evolve(row, unfinished=row.unfinished + 1))
+        if not self._owns(pair):
+            await self._store.update_message(row)
+            return
+        self._attempts[pair] = row
+        timer = asyncio.get_running_loop().call_later(SLOW_CALL_MS / 1000, release_permit)
+        try:
+            if await self._call(pair, message, arguments):
+                pair.acknowledged = row.token
+                self._backoff.record_answer(pair)
+                age_ms = max(0, self._clock.wall_ms() - row.set_ms)  # another host's clock may have set it
+                self._stats.message_ages[pair.sender.actor_type].add(age_ms / 1000)
+        except CallError as error:
+            if not self._stopped:  # the store may be closed, and the error says nothing about the receiver
+                await self._record_failure(pair, row, error)
+        finally:
+            timer.cancel()
+            self._attempts.pop(pair, None)
+
+    async def _call(self, pair: Pair, message: Message, arguments: bytes) -> bool:
+        """Call the receiver until it takes the message. Returns False if the sender moves first. Raises CallError."""
+        target = message.actor_type, message.actor_id, message.method
+        task = asyncio.current_task()
+        self._calling.add(task)
+        try:
+            while self._owns(pair):
+                if await self._invoker.invoke(*target, arguments, {}, None, link=message.trace_context) != NOT_YET:
+                    return True
+            return False
+        finally:
+            self._calling.discard(task)
+
+    async def _record_failure(self, pair: Pair, row: Reminder, error: CallError) -> None:
+        # Only a run that its host survived resets the count of crashes. An attempt that found no host must keep it,
+        # since that is just what follows a crash.
+        if error._lost_host:  # noqa: SLF001
+            self._backoff.record_crash(pair)
+        elif not error.definite:
+            self._backoff.record_answer(pair)
+        self._backoff.record_failure(pair)
+        if isinstance(error, ActorFailedError):  # the receiver's host has logged it
+            text = f"{error.error_type}: {error.text}"
+        else:
+            text = f"{type(error).__name__}: {error}"
+            self._log_delay(pair.sender, text)
+        row = with_error(evolve(row, unfinished=pair.crashes), f"{text:.300}")
+        self._findings.record_attempts(pair, row)
+        await self._store.update_message(row)
+
+    # -- reports
+
+    def _log_delay(self, sender: ActorKey, error: str) -> None:
+        """Warn at most once a minute, since an outage fails every delivery."""
+        if self._throttle.record_failure(asyncio.get_running_loop().time()):
+            log.warning("messages are late; retrying", sender=str(sender), error=error)
+
+    async def _check_ages(self) -> None:
+        while self._lines:
+            await asyncio.sleep(AGE_CHECK_MS / 1000)
+            await self._findings.check_ages(pair for pairs in self._pairs.values() for pair in pairs.values())
+        await self._findings.check_ages(())  # a pair may have left during the last check
+        self._checks_ages = False
+
+    def describe_problems(self) -> Iterator[str]:
+        """Yield a sentence for operators about each pair in memory whose first message keeps failing, or is late."""
+        return (problem for pair, problem in self._findings if self._owns(pair))
+
+    # -- tasks, moves and shutdown
+
+    def _start(self, work: Coroutine[Any, Any, None]) -> None:
+        if self._stopped:
+            work.close()
+            return
+        # In the context of the sender's turn, the call would inherit that turn's chain and deadline.
+        task = asyncio.get_running_loop().create_task(work, context=Context())
+        self._tasks[task] = None
+        task.add_done_callback(self._tasks.pop)
+
+    def handle_move(self) -> None:
+        """Record that the running attempts of senders that have moved did not crash this host, which may stop soon."""
+        for pair in [each for each in self._attempts if not self._owns(each)]:
+            self._start(self._restore(self._attempts.pop(pair)))
+
+    async def _restore(self, row: Reminder) -> None:
+        with suppress(StoreError):  # the next owner just waits longer
+            await self._store.update_message(row)
+
+    async def stop(self) -> None:
+        """Stop using the store, but let the calls finish: cancelling one would cut off its method. Idempotent."""
+        self._stopped = True
+        await _cancel(task for task in self._tasks if task not in self._calling)
+
+    async def close(self) -> None:
+        """End the remaining tasks, after `stop` and after the client has waited for its calls. Idempotent."""
+        await _cancel(self._tasks)
+
+
+async def _cancel(tasks: Iterable[asyncio.Task[None]]) -> None:
+    cancelled = [task for task in tasks if task.cancel()]
+    await asyncio.gather(*cancelled, return_exceptions=True)
