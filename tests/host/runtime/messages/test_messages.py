@@ -160,7 +160,7 @@ async def advance_with_restarts(cluster: ActorTestCluster, duration_s: int, send
     """Replace the receivers' host whenever it has crashed."""
     for _ in range(duration_s // 5):
         await cluster.advance(5000)
-        if sum(each.alive for name, each in cluster.processes.items() if name.startswith("host")) == sender_hosts:
+        if sum(name.startswith("host") for name in cluster.processes) == sender_hosts:
             name = cluster._next_name()
             cluster._start_process(name).start(cluster._start_host(name))
 
@@ -247,7 +247,7 @@ async def test_a_receiver_that_crashes_its_host_delays_its_whole_line(hosts: int
             await cluster.client.actor(Customer, str(number)).order("tea", [13])
             await advance_with_restarts(cluster, 5, hosts)
         await advance_with_restarts(cluster, 450, hosts)
-        assert sum(not process.alive for process in cluster.processes.values()) <= crashes_max
+        assert 3 <= len(Stock.runs) <= crashes_max
         Stock.fault = ""
         await advance_with_restarts(cluster, 320, hosts)  # a minute to notice the receiver's last move, and the delay
         assert await cluster.client.actor(Stock, "tea").read() == [13] * 30
@@ -273,6 +273,8 @@ async def test_a_backlog_drains_at_the_receivers_capacity_and_leaves_room_for_ca
         for number in range(12):
             await cluster.client.actor(Customer, str(number)).assign(["tea"], number, 6000)
         began_ms = cluster.clock.now_ms()
+        await cluster.advance(100)
+        assert 2 <= sum(row.attempts for row in await list_pending(cluster)) <= 2 * hosts
         while len(await cluster.client.actor(Stock, "tea").read()) < 12:
             await cluster.advance(500)
             assert cluster.clock.now_ms() - began_ms < 13 * 6000
@@ -318,6 +320,21 @@ async def test_failing_pairs_leave_room_for_the_others(fault: str, receivers: in
         await cluster.client.actor(Customer, "alice").order(article, [1])
         await cluster.advance(100)
         assert 1 in Stock.runs
+        Stock.fault = ""
+        await cluster.advance(300_000)
+        assert await list_pending(cluster) == ()
+
+
+@slow
+async def test_a_pair_that_loses_hosts_stays_in_memory() -> None:
+    """Each scan that loaded it again would restart its delay, which is longer than the time between scans."""
+    Stock.fault = "crashes"
+    limits = RuntimeLimits(reminders=ReminderSettings(loaded_max=1))
+    async with ActorTestCluster([Customer], limits=limits) as cluster:
+        await add_receivers(cluster)
+        await cluster.client.actor(Customer, "alice").order("tea", [13])
+        await advance_with_restarts(cluster, 200)
+        assert Stock.runs == [13] * 3
         Stock.fault = ""
         await cluster.advance(300_000)
         assert await list_pending(cluster) == ()
@@ -466,6 +483,21 @@ async def test_a_late_commit_cannot_strand_a_message() -> None:
         await cluster.advance(3000)
         with pytest.raises(StoreError, match="has version"):
             await link.store.commit(link.delayed[0])
+
+
+@slow
+async def test_a_pair_stays_in_memory_while_its_commit_may_still_arrive() -> None:
+    link: Any = FaultyLink(MemoryStore())
+    limits = RuntimeLimits(reminders=ReminderSettings(loaded_max=1))
+    async with ActorTestCluster([Customer, Stock], store=link, limits=limits) as cluster:
+        link.choose_fault = lambda _: "delayed"  # also the commits that would supersede the first
+        with pytest.raises(SaveFailedError):
+            await cluster.client.actor(Customer, "alice").order("tea", [1])
+        await cluster.advance(1_000_000)  # by now, periodic scans are many minutes apart
+        await link.store.commit(link.delayed[0])
+        link.choose_fault = lambda _: "none"
+        await cluster.advance(61_000)
+        assert Stock.runs == [1]
 
 
 async def test_subscriptions_and_background_tasks_cannot_send() -> None:
