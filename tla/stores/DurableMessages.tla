@@ -5,7 +5,7 @@
 (*                                                                           *)
 (* Calls and commits may be lost, repeated or late, and may come from former *)
 (* owners. Not modelled: the receiver's versions and all fencing tokens      *)
-(* (FencedCommits), overlapping turns (spec/model/turns.py), backoff, and    *)
+(* (FencedCommits), overlapping turns (OverlappingTurns), backoff, and       *)
 (* the other pairs, which compete for the receiver and the host's memory.    *)
 (*                                                                           *)
 (* Above an action, @code names its Python function, and @check a model in   *)
@@ -39,6 +39,7 @@ Init ==
   /\ sends = {} /\ calls = {} /\ runs = {}
   /\ unconfirmed = 0 /\ delivering = FALSE /\ rescans = FALSE /\ moved = FALSE
 
+\* @code: impl/callboard/host/runtime/context/writer.py::Writer._write
 \* @code: impl/callboard/host/runtime/messages/delivery.py::MessageDelivery.add
 \* @check: tla/check DurableMessages
 \* @actor: host
@@ -58,8 +59,9 @@ StoreSend(c) ==
   /\ sent' = c.message /\ rows' = rows \cup {c.message}
   /\ UNCHANGED <<received, host, sends, calls, runs>>
 
-(* The response arrives, or an empty commit takes the expected version. The  *)
-(* message is never written again, because it may have been delivered.       *)
+(* The response arrives, or an empty commit takes the expected version. Only *)
+(* a message that was certainly not stored is written again: that is a Send. *)
+\* @code: impl/callboard/host/runtime/context/writer.py::Writer._resolve
 \* @code: impl/callboard/host/runtime/messages/delivery.py::MessageDelivery._resolve_doubts
 \* @check: tla/check DurableMessages
 \* @actor: host

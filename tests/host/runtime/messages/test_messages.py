@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+import uuid
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 from types import SimpleNamespace
@@ -127,6 +128,12 @@ class Customer(Actor):
         self.orders += 1
         for _ in range(widths[0] if widths else 0):
             await self.context.send(Customer, other).bounce(self.context.actor_id, widths[1:])
+        if widths == [1100]:  # this commit does not complete the message, and must be exempt too
+            await self.context.save_state()
+
+    @method
+    async def identify(self) -> str:
+        return str(vars(self).setdefault("identity", uuid.uuid4()))
 
     @method
     async def run(self) -> str:
@@ -176,8 +183,10 @@ async def test_a_sender_answers_while_its_receiver_is_down() -> None:
             await alice.order("tea", [])
             assert cluster.clock.now_ms() == began_ms
         assert "NotServedError" in list_problems(cluster)[0]
+        activation = await alice.identify()
         with pytest.raises(SaveFailedError, match="more than 1000 undelivered") as at_commit:
             await alice.order("milk", [0] * 851)
+        assert await alice.identify() == activation, "the limit must not end its timers and subscriptions"
         with pytest.raises(ActorFailedError, match="more than 1000 undelivered") as at_send:
             await alice.order("milk", [0] * 1001)
         assert type(at_commit.value.__cause__) is type(at_send.value.__cause__) is MessageLimitError
