@@ -5,14 +5,26 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
-from typing import Any
+from typing import Any, cast
 
 import pytest
 
-from callboard.host import Actor, CallError, Commit, MemoryStore, StoreError, StoreUnavailableError, method, persistent
-from callboard.host.stores.base import Reminder
+from callboard.host import (
+    Actor,
+    ActorKey,
+    CallError,
+    Commit,
+    MemoryStore,
+    StateStore,
+    StoreError,
+    StoreUnavailableError,
+    method,
+    persistent,
+)
+from callboard.host.stores.base import Reminder, Stored
 from callboard.testing import ActorTestCluster
 from harness.seeded_bugs import BUGS, inject_bug
+from tests.properties.reference.faulty_link import FaultyLink
 
 pytestmark = pytest.mark.virtual_time
 
@@ -252,3 +264,173 @@ async def read_after_late_deletion() -> int:
             await account.close()
         await cluster.advance(10_000)
         return await account.read()
+
+
+def connect(*faults: str, latency_s: float = 0.0) -> tuple[FaultyLink, StateStore]:
+    link = FaultyLink(MemoryStore())
+    link.faults, link.latency_s = list(faults), latency_s
+    return link, cast("StateStore", link)
+
+
+@pytest.mark.parametrize("change", ["cancel", "replace"])
+async def test_handler_runs_once_although_a_task_fails_to_change_its_reminder(change: str) -> None:
+    class Meddling(Account):
+        @method
+        async def meddle(self) -> None:
+            async def work() -> None:
+                await asyncio.sleep(1.2)
+                link.faults = ["request lost"]
+                with suppress(StoreError):
+                    if change == "cancel":
+                        await self.context.cancel_reminder("interest")
+                    else:
+                        await self.context.remind("interest", due_ms=10**9)
+
+            self.context.start_task(work())
+
+    link, store = connect()
+    async with ActorTestCluster([Meddling], hosts=2, store=store) as cluster:
+        account = cluster.client.actor(Meddling, "a")
+        await account.open()
+        await account.meddle()
+        await cluster.advance(2000)
+        await cluster.move(Meddling, "a")
+        await cluster.advance(30_000)
+        assert await account.read() == 100
+
+
+class Planner(Account):
+    @method(interleave=True)
+    async def plan(self, count: int, wait_s: float) -> AsyncIterator[None]:
+        for number in range(count):
+            await self.context.remind(f"plan {number}", due_ms=10**9)
+        await asyncio.sleep(wait_s)
+        yield None
+
+    @method(interleave=True)
+    async def add(self) -> None:
+        self.cents += 1
+
+    @method(interleave=True)
+    async def follow(self, period_s: float) -> AsyncIterator[int]:
+        while True:
+            yield self.cents
+            await asyncio.sleep(period_s)
+
+
+async def drain(stream: AsyncIterator[object]) -> None:
+    async for _ in stream:
+        pass
+
+
+async def test_subscription_fails_if_its_reminder_is_given_up_with_another_turn() -> None:
+    async with ActorTestCluster([Planner], store=connect("request lost")[1]) as cluster:
+        planner = cluster.client.actor(Planner, "a")
+        reading = asyncio.ensure_future(drain(planner.plan(1, 1)))
+        await cluster.advance(100)
+        with pytest.raises(CallError, match="request lost"):
+            await planner.add()
+        with pytest.raises(CallError, match="given up"):
+            await reading
+
+
+async def test_rejected_commit_of_a_reader_who_has_left_fails_no_later_call() -> None:
+    async with ActorTestCluster([Planner], store=connect(latency_s=0.1)[1]) as cluster:
+        planner = cluster.client.actor(Planner, "a")
+        await planner.open(due_ms=10**9)
+        reading = asyncio.ensure_future(drain(planner.plan(100, 0)))
+        await cluster.advance(50)
+        reading.cancel()
+        await cluster.advance(3000)
+        assert await planner.read() == 0
+
+
+async def test_cancelled_call_leaves_its_changes_to_a_subscription_that_waits_for_them() -> None:
+    link, store = connect()
+    async with ActorTestCluster([Planner], store=store) as cluster:
+        planner = cluster.client.actor(Planner, "a")
+        reading = asyncio.ensure_future(drain(planner.follow(2)))
+        await cluster.advance(100)
+        link.latency_s = 1.25
+        calls = []
+        for _ in range(2):
+            calls.append(asyncio.ensure_future(planner.add()))
+            await cluster.advance(100)
+        calls[1].cancel()
+        await cluster.advance(10_000)
+        assert not reading.done()
+        reading.cancel()
+
+
+class Raw(Actor):
+    async def on_reminder(self, name: str, payload: bytes) -> None: ...
+
+    @method(interleave=True)
+    async def run(self, steps: list[str]) -> bytes | None:
+        loaded = None
+        for step in steps:
+            match step.split():
+                case ["load"]:
+                    loaded = await self.context.load_bytes()
+                case ["save", value]:
+                    await self.context.save_bytes(value.encode())
+                case ["try", value]:
+                    with suppress(StoreError):
+                        await self.context.save_bytes(value.encode())
+                case ["remind"]:
+                    await self.context.remind("r", due_ms=10**9, period_ms=10**9)
+                case _:
+                    await asyncio.sleep(1)
+        return loaded
+
+
+RAW = ActorKey("default", "Raw", "a")
+
+
+@pytest.mark.parametrize("fault", ["request lost", "rejected", "not loaded"])
+async def test_overlapping_turn_stores_no_half_of_a_failed_raw_save(fault: str) -> None:
+    link, store = connect()
+    async with ActorTestCluster([Raw], hosts=2, store=store) as cluster:
+        raw = cluster.client.actor(Raw, "a")
+        await raw.run(["save old"])
+        await cluster.move(Raw, "a")
+        steps, link.faults = ([], []) if fault == "not loaded" else (["load"], [fault])
+        await asyncio.gather(raw.run(["wait"]), raw.run([*steps, "remind", "save new"]), return_exceptions=True)
+        has_reminder = await store.load_reminder(RAW, "r", fence=0) is not None
+        assert ((await store.load(RAW, 0)).value == b"new") == has_reminder
+
+
+async def test_failed_raw_save_does_not_replace_what_was_loaded_after_it() -> None:
+    _, store = connect("request lost", "request lost")
+    async with ActorTestCluster([Raw], store=store) as cluster:
+        loaded = await cluster.client.actor(Raw, "a").run(["try 1", "try 2", "load", "remind"])
+        assert (await store.load(RAW, 0)).value == loaded
+
+
+async def test_cancelled_read_does_not_interrupt_a_later_turns_commit() -> None:
+    async with ActorTestCluster([Raw], store=connect(latency_s=0.025)[1]) as cluster:
+        raw = cluster.client.actor(Raw, "a")
+        await raw.run(["load"])
+        calls = []
+        for step in ("save 1", "remind", "save 2"):
+            calls.append(asyncio.ensure_future(raw.run([step])))
+            await cluster.advance(10)
+        await cluster.advance(45)
+        calls.pop(1).cancel()
+        await asyncio.gather(*calls)
+
+
+async def test_version_that_cleanup_has_raised_confirms_no_commit() -> None:
+    link, store = connect("request lost")
+    async with ActorTestCluster([Planner], store=store) as cluster:
+        planner, key = cluster.client.actor(Planner, "a"), ActorKey("default", "Planner", "a")
+        waiting = asyncio.ensure_future(drain(planner.plan(1, 1)))
+        reads = start_reads(planner, 2)
+        await cluster.advance(100)
+        with pytest.raises(CallError, match="request lost"):
+            await planner.read()
+        memory = cast("MemoryStore", link.store)
+        memory._values[key] = Stored(None, 7)  # as `forget_unused` does, if a neighbor's row had this version
+        with pytest.raises(CallError, match="no state that could show"):
+            await waiting
+        await reads
