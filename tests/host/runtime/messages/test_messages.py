@@ -317,7 +317,8 @@ async def test_senders_take_turns(article: str) -> None:
 
 @slow
 @pytest.mark.parametrize(
-    ("fault", "receivers", "article"), [("raises", 30, "tea"), ("raises", 1, "0"), ("hangs", 1, "tea")]
+    ("fault", "receivers", "article"),
+    [("raises", 30, "tea"), ("raises", 1, "0"), ("hangs", 1, "tea"), ("hangs", 2, "tea"), ("hangs", 3, "tea")],
 )
 async def test_failing_pairs_leave_room_for_the_others(fault: str, receivers: int, article: str) -> None:
     Stock.fault = fault

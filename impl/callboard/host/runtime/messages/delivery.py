@@ -118,9 +118,10 @@ class MessageDelivery:
         return not self._stopped and (pair.sender.actor_type, pair.slot) in self.slots
 
     def _measure_usage(self, queue: str, line: Line) -> float:
-        """Return the share that is used of the room for a receiver's type, or for the receiver if that is greater."""
-        # Behind a receiver that hangs, pairs can wait for hours before they fail, so a line gets only half the room.
-        return max(len(self._pairs[get_type_digest(queue)]), 2 * line.size) / self._settings.loaded_max
+        """Return the share of `loaded_max` that the pairs to a receiver's type use, counting its own line twice."""
+        # Behind a receiver that hangs, pairs can wait for hours before they fail. So a line grows only while it is
+        # smaller than the free room: one line leaves half of the room free, two leave a third, and so on.
+        return (len(self._pairs[get_type_digest(queue)]) + line.size) / self._settings.loaded_max
 
     # @spec: tla/stores/DurableMessages.tla::Unload
     def _must_make_room(self, pair: Pair) -> bool:
