@@ -263,6 +263,39 @@ async def test_a_receiver_that_crashes_its_host_delays_its_whole_line(hosts: int
 
 
 @slow
+async def test_a_lines_delay_survives_the_crashes_of_its_own_host() -> None:
+    """The scan finds the pairs with crashes last. The others must wait too, and then continue their count."""
+    Stock.fault = "crashes"
+    store = MemoryStore()
+    async with ActorTestCluster([Customer], store=store) as cluster:
+        for number in range(30):
+            await cluster.client.actor(Customer, str(number)).order("tea", [13])
+        await cluster.stop("host-1")
+        for row in (await list_pending(cluster))[-2:]:
+            await store.update_message(evolve(row, unfinished=3))
+        cluster._actors = [Customer, Stock]
+        await advance_with_restarts(cluster, 115, sender_hosts=0)
+        assert Stock.runs == []
+        await cluster.advance(400_000)
+        assert {row.unfinished for row in await list_pending(cluster)} == {0, 3, 4}
+
+
+@slow
+async def test_a_lines_delay_ends_when_its_receiver_answers() -> None:
+    Stock.fault = "crashes"
+    async with ActorTestCluster([Customer]) as cluster:
+        await add_receivers(cluster)
+        for name in ("alice", "bob"):
+            await cluster.client.actor(Customer, name).order("tea", [13])
+        await advance_with_restarts(cluster, 100)
+        Stock.fault = "raises"
+        await advance_with_restarts(cluster, 320)
+        await cluster.client.actor(Customer, "carol").order("tea", [1])
+        await cluster.advance(100)
+        assert 1 in Stock.runs
+
+
+@slow
 async def test_one_message_that_crashes_its_host_does_not_delay_the_line() -> None:
     Stock.fault = "crashes"
     async with ActorTestCluster([Customer]) as cluster:
@@ -333,6 +366,29 @@ async def test_failing_pairs_leave_room_for_the_others(fault: str, receivers: in
         Stock.fault = ""
         await cluster.advance(300_000)
         assert await list_pending(cluster) == ()
+
+
+@slow
+async def test_a_long_line_does_not_hold_up_other_receivers() -> None:
+    limits = RuntimeLimits(reminders=ReminderSettings(deliveries_max=3))
+    async with ActorTestCluster([Customer, Stock], limits=limits) as cluster:
+        for number in range(20):
+            await cluster.client.actor(Customer, str(number)).assign(["tea"], 0, 500)
+        await cluster.client.actor(Customer, "alice").order("milk", [1])
+        await cluster.advance(100)
+        assert 1 in Stock.runs
+
+
+@slow
+async def test_a_new_message_does_not_wait_for_all_retries_in_its_line() -> None:
+    Stock.fault = "hangs"
+    async with ActorTestCluster([Customer, Stock]) as cluster:
+        for number in range(20):
+            await cluster.client.actor(Customer, str(number)).order("tea", [13])
+        await cluster.advance(500_000)  # until each has failed once
+        await cluster.client.actor(Customer, "alice").order("tea", [1])
+        await cluster.advance(60_000)
+        assert 1 in Stock.runs
 
 
 @slow
