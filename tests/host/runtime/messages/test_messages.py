@@ -369,6 +369,20 @@ async def test_failing_pairs_leave_room_for_the_others(fault: str, receivers: in
 
 
 @slow
+async def test_failed_pairs_leave_room_for_a_whole_line() -> None:
+    Stock.fault = "raises"
+    limits = RuntimeLimits(reminders=ReminderSettings(loaded_max=20))
+    async with ActorTestCluster([Customer, Stock], limits=limits) as cluster:
+        for number in range(30):
+            await cluster.client.actor(Customer, str(number)).order(str(number), [13])
+            await cluster.advance(10)
+        for number in range(10):
+            await cluster.client.actor(Customer, str(number)).assign(["tea"], 1, 100)
+        await cluster.advance(2000)
+        assert Stock.runs.count(1) == 10
+
+
+@slow
 async def test_a_long_line_does_not_hold_up_other_receivers() -> None:
     limits = RuntimeLimits(reminders=ReminderSettings(deliveries_max=3))
     async with ActorTestCluster([Customer, Stock], limits=limits) as cluster:

@@ -67,8 +67,8 @@ class MessageDelivery:
         """The scanner keeps these up to date."""
         self._pairs = defaultdict[str, dict[tuple[ActorKey, str], Pair]](dict)
         """By the receiver's type, so that a type that is down cannot use up `loaded_max` for the others."""
-        self._lines: dict[str, Line] = {}
-        """By the name of their queues."""
+        self._lines = defaultdict[str, dict[str, Line]](dict)
+        """By the receiver's type, and the name of their queues."""
         self._permits = defaultdict[tuple[str, bool], Permits](lambda: Permits("messages", settings.deliveries_max))
         """By the receiver's type, and apart for retries, so that failing messages do not hold up the others."""
         self._sender_locks = WeakValueDictionary[tuple[ActorKey, Permits], asyncio.Lock]()
@@ -90,12 +90,13 @@ class MessageDelivery:
         pairs = self._pairs[get_type_digest(queue)]
         pair = pairs.get((row.key, queue))
         if pair is None:
-            line = self._lines.get(queue) or Line()
+            lines = self._lines[get_type_digest(queue)]
+            line = lines.get(queue) or Line()
             if self._measure_usage(queue, line) >= 1:
                 self._rescan()
                 self._log_delay(row.key, f"{len(pairs)} pairs of actors have messages to one type; more must wait")
                 return
-            self._lines[queue] = line
+            lines[queue] = line
             line.size += 1
             pair = pairs[row.key, queue] = Pair(row.key, queue, slot, line, row.set_ms)
             self._backoff.reset(pair, row.unfinished)  # the line must know of crashes before its other pairs start
@@ -112,16 +113,19 @@ class MessageDelivery:
         self._findings.forget(pair)
         pair.line.size -= 1
         if not pair.line.size:
-            del self._lines[pair.queue]
+            del self._lines[get_type_digest(pair.queue)][pair.queue]
 
     def _owns(self, pair: Pair) -> bool:
         return not self._stopped and (pair.sender.actor_type, pair.slot) in self.slots
 
     def _measure_usage(self, queue: str, line: Line) -> float:
-        """Return the share of `loaded_max` that the pairs to a receiver's type use, counting its own line twice."""
+        """Return the share that is used of the room for a receiver's type, or for the receiver if that is greater."""
         # Behind a receiver that hangs, pairs can wait for hours before they fail. So a line grows only while it is
-        # smaller than the free room: one line leaves half of the room free, two leave a third, and so on.
-        return (len(self._pairs[get_type_digest(queue)]) + line.size) / self._settings.loaded_max
+        # smaller than the room that such waiting pairs leave: one long line leaves half of it free, and two a third.
+        receiver_type = get_type_digest(queue)
+        loaded = len(self._pairs[receiver_type])
+        behind_others = loaded - len(self._lines[receiver_type])
+        return max(loaded, behind_others + line.size) / self._settings.loaded_max
 
     # @spec: tla/stores/DurableMessages.tla::Unload
     def _must_make_room(self, pair: Pair) -> bool:
@@ -274,7 +278,7 @@ class MessageDelivery:
             log.warning("messages are late; retrying", sender=str(sender), error=error)
 
     async def _check_ages(self) -> None:
-        while self._lines:
+        while any(self._lines.values()):
             await asyncio.sleep(AGE_CHECK_MS / 1000)
             await self._findings.check_ages(pair for pairs in self._pairs.values() for pair in pairs.values())
         await self._findings.check_ages(())  # a pair may have left during the last check
