@@ -127,7 +127,7 @@ def test_deregistration_waits_for_all_host_processes() -> None:
 
 
 WORKER = """
-import fcntl, os, subprocess, sys, termios, time
+import fcntl, os, select, subprocess, sys, termios, time
 from callboard.host import supervisor
 from pool import make_pool
 
@@ -186,6 +186,16 @@ def test_younger_orphan_is_named_and_prevents_the_report(statement: str, program
         running.terminate()
         assert "is dead" not in running.stderr.read()
         assert not select.select([replica], [], [], 0)[0]
+
+
+@pytest.mark.slow
+def test_orphan_that_forks_and_exits_prevents_the_report(tmp_path: Path) -> None:
+    """A daemon does so once or twice. This one keeps doing it, so that it happens while the orphans are listed."""
+    statement = "while not os.fork() and not select.select([sys.stdin], [], [], 0.001)[0]: pass"
+    with crash_worker(tmp_path, statement, orphan_wait_s=2) as (running, replica):
+        assert running.stderr is not None
+        verdict = next(line for line in running.stderr if "is dead" in line)
+        assert not select.select([replica], [], [], 0)[0], verdict
 
 
 @pytest.mark.slow
