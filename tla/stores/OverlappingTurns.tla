@@ -5,26 +5,29 @@
 (* writer stores savepoints in order. Its commits may be rejected, lost or   *)
 (* late.                                                                     *)
 (*                                                                           *)
-(* A change is named after its turn: it adds that name to the state, sends a *)
-(* message of that name, or both. Not modelled: fencing (FencedCommits), raw *)
-(* state and timers. A batch is turns that return before any is written.     *)
+(* A change is named after its turn: it adds that name to the state and puts *)
+(* it as an entry, sends a message of that name, or both. Memory has all of  *)
+(* the state, but only the new entries and messages. Not modelled: fencing   *)
+(* (FencedCommits), raw state and timers. A batch is turns that return       *)
+(* before any is written.                                                    *)
 EXTENDS Naturals, Sequences
 
 CONSTANTS Turns, MaxVersion, Handlers  \* Handlers \subseteq {"reminder", "message"}
 
 VARIABLES
   \* @owner: network
-  store,    \* version, state, the messages sent, and the handlers that are due
+  store,    \* version, state, entries, the messages sent, and the handlers that are due
   wire,     \* the commits that can still arrive
   \* @owner: host
   methods,  \* the running methods: each is "executing", "reading" or "suspended"
-  memory,   \* the state, and the messages since the latest savepoint
+  memory,   \* the state, and the entries and messages since the latest savepoint
   saved,    \* the state at the latest savepoint
   deleting, \* a savepoint deletes the actor, and no other may follow
   sent,     \* the savepoints in the commit that is in flight or in doubt
   unsent,   \* the later savepoints, merged
   known,    \* the stored version and state, as of the last response
   inDoubt,  \* a commit has got no response, and may still arrive
+  read,     \* whether the writer is reading entries, and what the store has found
   begun,    \* the turns so far
   \* @owner: ghost
   shared,   \* turns that have overlapped others, or have saved
@@ -35,13 +38,15 @@ VARIABLES
 
 turns == <<methods, begun, shared, failed, handled>>
 changes == <<memory, saved, deleting>>
-writer == <<sent, unsent, known, inDoubt>>
+writer == <<sent, unsent, known, inDoubt, read>>
 vars == <<store, wire, turns, changes, writer, seen, erased>>
 
-None == [state |-> {}, sends |-> <<>>, completes |-> {}, deletes |-> FALSE, exists |-> FALSE]
-Clean(state) == [state |-> state, sends |-> <<>>]
+None == [state |-> {}, puts |-> {}, sends |-> <<>>, completes |-> {}, deletes |-> FALSE, exists |-> FALSE]
+NoRead == [open |-> FALSE, found |-> {}]
+Clean(state) == [state |-> state, puts |-> {}, sends |-> <<>>]
 Merge(a, b) ==
-  IF b = None THEN a ELSE [b EXCEPT !.sends = a.sends \o @, !.completes = a.completes \cup @]
+  IF b = None THEN a
+  ELSE [b EXCEPT !.puts = a.puts \cup @, !.sends = a.sends \o @, !.completes = a.completes \cup @]
 Commit(savepoint, version) == [savepoint |-> savepoint, expects |-> version]
 
 Range(sequence) == {sequence[i] : i \in DOMAIN sequence}
@@ -53,11 +58,11 @@ Without(t) == [u \in Running \ {t} |-> methods[u]]
 MustReload == inDoubt /\ sent = None  \* the store may have a commit that was given up
 
 Init ==
-  /\ store = [version |-> 0, state |-> {}, sends |-> <<>>, due |-> Handlers] /\ wire = {}
+  /\ store = [version |-> 0, state |-> {}, entries |-> {}, sends |-> <<>>, due |-> Handlers] /\ wire = {}
   /\ methods = <<>> /\ memory = Clean({}) /\ saved = {} /\ deleting = FALSE
   /\ sent = None /\ unsent = None /\ known = [version |-> 0, state |-> {}] /\ inDoubt = FALSE
   /\ begun = {} /\ shared = {} /\ failed = {} /\ handled = {} /\ erased = {}
-  /\ seen = [state |-> {}, sends |-> {}]
+  /\ seen = [state |-> {}, sends |-> {}] /\ read = NoRead
 
 -------------------------------------------------------------------------------
 (* Turns. No other code of the actor runs while a method is executing.       *)
@@ -79,6 +84,7 @@ Begin(t, kind, writes) ==
   /\ methods' = [u \in Running \cup {t} |->
                    IF u = t THEN [kind |-> kind, writes |-> writes, step |-> "executing"] ELSE methods[u]]
   /\ memory' = [state |-> memory.state \cup IF writes THEN {t} ELSE {},
+                puts |-> memory.puts \cup IF writes THEN {t} ELSE {},
                 sends |-> memory.sends \o IF kind \in Handlers THEN <<>> ELSE <<t>>]
   /\ begun' = begun \cup {t} /\ shared' = shared \cup IF Running = {} THEN {} ELSE Running \cup {t}
   /\ UNCHANGED <<store, wire, saved, deleting, writer, failed, handled, seen, erased>>
@@ -96,9 +102,9 @@ Await(t, step) ==
 
 Take(completes, deletes) ==
   /\ ~deleting /\ deleting' = deletes /\ saved' = memory.state /\ memory' = Clean(memory.state)
-  /\ unsent' = Merge(unsent, [state |-> memory.state, sends |-> memory.sends,
+  /\ unsent' = Merge(unsent, [state |-> memory.state, puts |-> memory.puts, sends |-> memory.sends,
                               completes |-> completes, deletes |-> deletes, exists |-> TRUE])
-  /\ UNCHANGED <<store, wire, sent, known, inDoubt, begun, failed, seen, erased>>
+  /\ UNCHANGED <<store, wire, sent, known, inDoubt, read, begun, failed, seen, erased>>
 
 (* A handler's savepoint also completes its reminder or removes its message. *)
 \* @code: impl/callboard/host/runtime/context/transaction.py::ActivationTransaction._end_method
@@ -136,6 +142,7 @@ Apply(c) ==
   /\ Accepts(c) /\ wire' = {}  \* no other commit can expect the new version yet
   /\ store' = [version |-> store.version + 1, sends |-> store.sends \o s.sends,
                state |-> IF s = None THEN store.state ELSE IF s.deletes THEN {} ELSE s.state,
+               entries |-> IF s.deletes THEN {} ELSE store.entries \cup s.puts,
                due |-> store.due \ (s.completes \cup IF s.deletes THEN {"reminder"} ELSE {})]
   /\ erased' = erased \cup IF s.deletes THEN s.state ELSE {}
 
@@ -146,15 +153,15 @@ Arrive(c) == inDoubt /\ Apply(c) /\ See(c.savepoint) /\ UNCHANGED <<turns, chang
 \* @actor: environment
 TimeOut ==
   /\ sent # None /\ ~inDoubt /\ inDoubt' = TRUE /\ wire' = {Commit(sent, known.version)}
-  /\ UNCHANGED <<store, turns, changes, sent, unsent, known, seen, erased>>
+  /\ UNCHANGED <<store, turns, changes, sent, unsent, known, read, seen, erased>>
 
 \* @code: impl/callboard/host/runtime/context/writer.py::Writer._write
 \* @check: tla/check OverlappingTurns
 \* @actor: host
 Send ==
-  /\ unsent # None /\ sent = None /\ ~inDoubt /\ known.version < MaxVersion
+  /\ unsent # None /\ sent = None /\ ~inDoubt /\ ~read.open /\ known.version < MaxVersion
   /\ sent' = unsent /\ unsent' = None
-  /\ UNCHANGED <<store, wire, turns, changes, known, inDoubt, seen, erased>>
+  /\ UNCHANGED <<store, wire, turns, changes, known, inDoubt, read, seen, erased>>
 
 (* The turns that wait for these savepoints now reply.                       *)
 \* @code: impl/callboard/host/runtime/context/writer.py::Writer._confirm
@@ -163,7 +170,7 @@ Send ==
 Confirm ==
   /\ sent # None /\ ~inDoubt /\ Apply(Commit(sent, known.version))
   /\ sent' = None /\ known' = [version |-> store'.version, state |-> store'.state]
-  /\ See(sent) /\ UNCHANGED <<turns, changes, unsent, inDoubt>>
+  /\ See(sent) /\ UNCHANGED <<turns, changes, unsent, inDoubt, read>>
 
 (* The store rejects the commit. Whoever waits next tries again.             *)
 \* @code: impl/callboard/host/runtime/context/writer.py::Writer._put_back
@@ -171,7 +178,7 @@ Confirm ==
 \* @actor: host
 PutBack ==
   /\ sent # None /\ ~inDoubt /\ sent' = None /\ unsent' = Merge(sent, unsent)
-  /\ UNCHANGED <<store, wire, turns, changes, known, inDoubt, seen, erased>>
+  /\ UNCHANGED <<store, wire, turns, changes, known, inDoubt, read, seen, erased>>
 
 (* To end a doubt, the writer reads the store, and takes its version with an *)
 (* empty commit. The state then shows whether the commit in doubt came       *)
@@ -194,12 +201,22 @@ Resolve ==
   /\ IF MustReload /\ store.state # known.state
      THEN unsent' = None /\ saved' = store.state /\ memory' = Clean(store.state)
      ELSE unsent' = (IF Shows(sent) THEN unsent ELSE Merge(sent, unsent)) /\ UNCHANGED <<memory, saved>>
-  /\ UNCHANGED <<turns, deleting>>
+  /\ UNCHANGED <<turns, deleting, read>>
+
+(* A read of entries takes the place of a commit. So each change is either   *)
+(* in the store or still queued, and cannot slip from one to the other.      *)
+\* @code: impl/callboard/host/runtime/context/writer.py::Writer.read_entries
+\* @check: tla/check OverlappingTurns
+\* @actor: host
+Read ==
+  /\ read.open \/ (sent = None /\ ~inDoubt)
+  /\ read' = IF read.open THEN NoRead ELSE [open |-> TRUE, found |-> store.entries]
+  /\ UNCHANGED <<store, wire, turns, changes, sent, unsent, known, inDoubt, seen, erased>>
 
 Drop ==
   /\ sent = None \/ inDoubt
   /\ sent' = None /\ unsent' = None /\ saved' = known.state /\ memory' = Clean(known.state)
-  /\ UNCHANGED <<store, wire, known, inDoubt, begun, shared, failed, handled, seen, erased>>
+  /\ UNCHANGED <<store, wire, known, inDoubt, read, begun, shared, failed, handled, seen, erased>>
 
 (* The last turn has failed to commit. A deletion ends the activation.       *)
 \* @code: impl/callboard/host/runtime/context/writer.py::Writer._discard
@@ -217,7 +234,8 @@ Next ==
   \/ \E t \in Running, deletes \in BOOLEAN : Return(t, deletes)
   \/ \E t \in Running : Fail(t)
   \/ \E c \in wire : Arrive(c)
-  \/ Save \/ TimeOut \/ Send \/ Confirm \/ PutBack \/ ResolveTimesOut \/ Resolve \/ Discard \/ Reactivate
+  \/ Save \/ TimeOut \/ Send \/ Confirm \/ PutBack \/ ResolveTimesOut \/ Resolve
+  \/ Read \/ Discard \/ Reactivate
 
 Spec == Init /\ [][Next]_vars
 
@@ -236,6 +254,11 @@ TurnsAreAtomic == \A t \in store.state \ shared : t \in Messages \/ \E kind \in 
 
 (* This includes a method that was suspended only by its context's reads.    *)
 FailedTurnsLeaveNothing == (failed \ shared) \cap (store.state \cup Messages) = {}
+
+(* Whenever a read returns, it has the entries that go with memory's state.  *)
+EntriesFollowState ==
+  /\ store.entries = store.state
+  /\ read.open /\ ~deleting => read.found \cup unsent.puts \cup memory.puts = memory.state
 
 RemindersApplyOnce == AppliesOnce("reminder")
 MessagesApplyOnce == AppliesOnce("message") /\ \A i, j \in DOMAIN store.sends : i < j => store.sends[i] < store.sends[j]
