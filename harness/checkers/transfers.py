@@ -1,4 +1,4 @@
-"""Checks `MessagesApplyOnce` and `MessagesArrive` on the final books of `harness.cluster.transfers`."""
+"""Checks `MessagesApplyOnce`, `MessagesArrive` and `EntriesFollowState` on the books of `harness.cluster.transfers`."""
 
 from __future__ import annotations
 
@@ -11,12 +11,18 @@ from harness.checkers.verdict import CheckResult, Verdict, pass_if_exercised
 CHECKER = "transfers"
 
 
+def list_entry_problems(history: History) -> list[str]:
+    """Describe each read in which an account's entries differed from its state."""
+    text = "the entries and the state of account {account} differ in {line!r}"
+    return [text.format_map(note.fields) for note in history.iter_notes("statement")]
+
+
 def check_transfers(history: History) -> CheckResult:
     """Check that money is conserved, and that each account has received what each other has sent, in that order."""
     books: dict[str, Any] = next((note.fields["books"] for note in history.iter_notes("books")), {})
     all_sent = [transfer for book in books.values() for ids in book["sent"].values() for transfer in ids]
     acknowledged = {transfer for note in history.iter_notes("paid") for transfer in note.fields["transfers"]}
-    problems = []
+    problems = list_entry_problems(history)[:1]
     if total := sum(book["cents"] for book in books.values()):
         problems.append(f"the balances add up to {total} cents instead of 0")
     if missing := acknowledged.difference(all_sent):

@@ -43,7 +43,7 @@ MEANING = {
     "lease_check": "no host accesses the store without a lease",
     "single_key_owner": "no two hosts with leases run one owned key",
     "keys_run": "after the heal, owned keys run without a caller",
-    "transfers": "messages conserve money, and keep the order of each pair",
+    "transfers": "messages conserve money and order; entries match the state",
     "barrier_order": "sidecars receive lock, update and unlock in order",
     "tables": "a version is the same table everywhere, and versions only rise",
     "replicas": "replicas agree, and never forget a vote",

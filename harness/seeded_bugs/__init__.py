@@ -11,6 +11,7 @@
     balancing   slot swaps and the balancer
     actors      the actor runtime
     messages    durable messages
+    entries     ordered maps beside the state
     owned       functions that own keys
     client      clients and routers
     stores      state stores and their ownership
@@ -38,6 +39,7 @@ from harness.seeded_bugs import (
     connection,
     drains,
     engine,
+    entries,
     fitness,
     handoff,
     host_rules,
@@ -69,6 +71,7 @@ PARTS = (
     balancing,
     actors,
     messages,
+    entries,
     owned,
     client,
     stores,

@@ -18,7 +18,7 @@ from callboard.host.runtime.reminders.steady_clock import CLOCK_CHECK_MS, JUMP_D
 from callboard.host.stores.base import is_message
 from callboard.testing.shared_log import SharedLog
 from harness.checkers.history import Outcome, Phase
-from harness.checkers.transfers import check_transfers
+from harness.checkers.transfers import check_transfers, list_entry_problems
 from harness.checkers.verdict import Verdict
 from harness.checkers.violation import PropertyViolation
 from harness.cluster.transfers import read_final_books, transfer_while
@@ -207,9 +207,13 @@ class Run:
 
     async def _check_transfers(self) -> None:
         router = self.world.routers[0]
-        books = await _run_in(router, read_final_books(router.router.client, CALLS.timeout_ms / 1000))
+        reading = read_final_books(router.router.client, CALLS.timeout_ms / 1000, self.world.recorder.note)
+        books = await _run_in(router, reading)
         self.world.recorder.note("books", books=books)
-        result = check_transfers(self.world.recorder.history())
+        history = self.world.recorder.history()
+        if problems := list_entry_problems(history):
+            raise PropertyViolation("EntriesFollowState", problems[0])
+        result = check_transfers(history)
         self.messages = result.stats["messages"]
         if result.verdict is Verdict.INVALID:
             raise PropertyViolation("MessagesApplyOnce", "\n".join(result.explanation))

@@ -20,6 +20,7 @@ from attrs import evolve
 from callboard.host import Actor, ActorKey, Commit, MemoryStore, PostgresStore, SqliteStore, method, persistent
 from callboard.host.actor.state import MARK
 from callboard.host.serialization.encoding import encode
+from callboard.host.stores.entries import EntryKeys
 from callboard.host.stores.messages import Message, build_row, number_row
 from callboard.transport.identity import ClientIdentity, HostIdentity, Identity, OperatorIdentity
 from harness.cluster.certificates import CertificateAuthority, replica_identity
@@ -166,6 +167,27 @@ async def test_state_becomes_json(location: str, value: object, shown: object) -
     await save(location, {"a": MARK + encode((2, value))})
     assert (await read("show", "T", "a"))["state"] == shown
     assert (await run("actor", "show", "T", "a")).stdout.replace("\n", "").isprintable()
+
+
+@both_stores
+async def test_entries_are_counted_and_paged(location: str) -> None:
+    value = MARK + encode([1, {"cents": 5}])
+    keys = [*map(EntryKeys("lines", int).encode, (-1, 2, 10)), EntryKeys("line", str).encode("é")]
+    store = create_store(location)
+    await store.open()
+    changes = tuple((key, value) for key in keys)
+    await store.commit(Commit(ActorKey("default", "T", "a"), value, expected_version=0, fence=0, entries=changes))
+    await store.close()
+    assert "1 in line, 3 in lines" in (await run("actor", "show", "T", "a")).stdout
+    assert (await read("show", "T", "a"))["entries"][1] == {"name": "lines", "keys": "int", "count": 3}
+    page = await read("show", "T", "a", "--entries=lines", "--after=-1", "--limit=1")
+    assert page == {"entries": [{"key": 2, "schema_version": 1, "value": {"cents": 5}}], "next": 2}
+    assert (await run("actor", "show", "T", "a", "--entries=line")).stdout.startswith('"é": {')
+    assert "it has: line, lines" in await fail("show", "T", "a", "--entries=other")
+    assert "not a valid key of type int" in await fail("show", "T", "a", "--entries=lines", "--after=x")
+    assert "need --entries" in await fail("show", "T", "a", "--after=x", code=2)
+    await execute(location, "DROP TABLE callboard_entry")  # as in a store of 1.0
+    assert (await read("show", "T", "a"))["entries"] == []
 
 
 async def test_blank_id_is_shown_and_paged(location: str) -> None:

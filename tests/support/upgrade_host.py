@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 
+import callboard.host
 from callboard.host import (
     Actor,
     Host,
@@ -16,16 +17,37 @@ from callboard.host import (
     persistent,
     run,
 )
-from harness.cluster import transfers
+
+entries = vars(callboard.host).setdefault("entries", lambda *_: None)  # 1.0.0 has none
+
+from harness.cluster import transfers  # noqa: E402
 
 
 class Account(transfers.Account):
+    """Uses no entries, as the guide demands until all hosts are upgraded."""
+
+    async def _add(self, line: str, cents: int) -> None:
+        self.book.cents += cents
+
+    @method(interleave=True)
+    async def read(self) -> tuple[transfers.Book, dict[str, int]]:
+        return self.book, {}
+
     async def on_reminder(self, name: str, payload: bytes) -> None:
         """Make 1.0.0 scan this type. A message that arrived here would be lost."""
 
 
 class Journal(Actor):
     values = persistent(list[int])
+    notes = entries("notes", int, int)
+
+    @method
+    async def add_note(self) -> None:
+        await self.notes.put(0, 0)
+
+    @method
+    async def delete(self) -> None:
+        await self.context.delete()
 
     @method
     async def extend(self, values: list[int]) -> list[int]:

@@ -19,6 +19,7 @@ from callboard.host import ActorKey, ActorQuery, Commit, MemoryStore, Stored
 from callboard.host.common.errors import StaleFenceError, StoreTakenError, StoreUnavailableError, VersionConflictError
 from callboard.host.stores.base import Reminder, ReminderQuery
 from callboard.host.stores.batching import Batcher, RolledBackError
+from callboard.host.stores.entries import EntryRange
 from callboard.testing.virtual_time import call_outside
 from harness.checkers.history import Recorder
 from harness.simulation.environment.hosts import HostProcess
@@ -229,6 +230,10 @@ class StoreClient:
     async def list_reminders(self, query: ReminderQuery) -> tuple[Reminder, ...]:
         """See `StateStore`."""
         return await self._access(lambda: self.store.list_reminders(query), None, 0)
+
+    async def read_entries(self, key: ActorKey, version: int, wanted: EntryRange) -> dict[bytes, bytes]:
+        """See `EntryStore`."""
+        return await self._access(lambda: self.store.read_entries(key, version, wanted), key, 0)
 
     async def load_message(self, sender: ActorKey, queue: str) -> Reminder | None:
         """See `MessageStore`."""

@@ -23,7 +23,7 @@ import msgspec
 
 from callboard.host.actor.base import Actor
 from callboard.host.actor.definition import ActorType
-from callboard.host.actor.state import Persistent
+from callboard.host.actor.state import Declaration
 from callboard.host.common import pydantic_internals
 from callboard.host.serialization.encoding import format_error, has_pydantic_rules
 from callboard.host.serialization.round_trip import Codec, find_difference
@@ -62,7 +62,7 @@ def check_values(
     strategies: Mapping[Any, st.SearchStrategy[Any]] | None = None,
     data: st.DataObject | None = None,
 ) -> None:
-    """Check that an actor's state, arguments and results survive a serialization round trip.
+    """Check that an actor's state, entries, arguments and results survive a serialization round trip.
 
     Args:
         actor_class: The class to check.
@@ -84,7 +84,7 @@ def check_values(
     kind = ActorType.from_class(actor_class)
 
     def check(data: st.DataObject) -> None:
-        if (state := kind.persistent) is not None:
+        for state in filter(None, (kind.persistent, *kind.maps)):
             value = _draw(data, state.codec.shape, strategies)
             with _label_failures(state.name):
                 _compare(value, state.decode(_encode_state(state, value)), state.codec)
@@ -109,7 +109,7 @@ def check_releases(
     strategies: Mapping[Any, st.SearchStrategy[Any]] | None = None,
     data: st.DataObject | None = None,
 ) -> None:
-    """Check that two releases of an actor class can share stored state across an upgrade and a rollback.
+    """Check that two releases of an actor class can share stored state and entries across an upgrade and a rollback.
 
     One release saves a generated state. The other loads it, reorders or removes items, and saves it. The first must
     then load the same value as if it had made those changes itself. If `newer` has a higher `version`, rollback is
@@ -133,28 +133,41 @@ def check_releases(
             check_releases(shop_1_4.Cart, Cart)
         ```
     """
-    if (name := ActorType.from_class(older).name) != ActorType.from_class(newer).name:
+    before, after = ActorType.from_class(older), ActorType.from_class(newer)
+    if (name := before.name) != after.name:
         raise TypeError(f'{newer.__qualname__} would not find the state of {name}: set `type_name = "{name}"` in it')
-    old, new = (ActorType.from_class(each).persistent for each in (older, newer))
-    if old is None or new is None:
-        raise TypeError(f"{(older if old is None else newer).__qualname__} has no persistent attribute")
-    if old.version == new.version:
-        _compare_fields(old.codec.shape, new.codec.shape, new.name, set())
-        _compare_lengths(old.codec.shape, new.codec.shape, new.name, [*(strategies or ())])
+    if before.persistent is None or after.persistent is None:
+        raise TypeError(f"{(older if before.persistent is None else newer).__qualname__} has no persistent attribute")
+    pairs = [(before.persistent, after.persistent), *_pair_maps(before, after)]
+    for old, new in pairs:
+        if old.version == new.version:
+            _compare_fields(old.codec.shape, new.codec.shape, new.name, set())
+            _compare_lengths(old.codec.shape, new.codec.shape, new.name, [*(strategies or ())])
 
     def check(data: st.DataObject) -> None:
-        if old.version != new.version:
-            value = _draw(data, old.codec.shape, strategies)
-            with _label_failures(new.name, "the newer release cannot upgrade what the older one has stored: "):
-                _encode_state(new, new.decode(_encode_state(old, value)))
-            return
-        for own, other, who in ((new, old, "older"), (old, new, "newer")):
-            value = _draw(data, own.codec.shape, strategies)
-            changes = data.draw(st.lists(st.sampled_from(_CHANGES), min_size=1, max_size=3))
-            with _label_failures(own.name, f"after turns of the {who} release: "):
-                _take_turns(own, other, value, changes)
+        for old, new in pairs:
+            if old.version != new.version:
+                value = _draw(data, old.codec.shape, strategies)
+                with _label_failures(new.name, "the newer release cannot upgrade what the older one has stored: "):
+                    _encode_state(new, new.decode(_encode_state(old, value)))
+                continue
+            for own, other, who in ((new, old, "older"), (old, new, "newer")):
+                value = _draw(data, own.codec.shape, strategies)
+                changes = data.draw(st.lists(st.sampled_from(_CHANGES), min_size=1, max_size=3))
+                with _label_failures(own.name, f"after turns of the {who} release: "):
+                    _take_turns(own, other, value, changes)
 
     _run(check, data)
+
+
+def _pair_maps(before: ActorType, after: ActorType) -> Iterator[tuple[Declaration, Declaration]]:
+    """Yield the entries of the older release with those of the newer. Raises AssertionError if that lacks some."""
+    newer = {each.keys: each for each in after.maps}
+    for old in before.maps:
+        if old.keys not in newer:
+            text = f"the newer release would not find the entries {old.keys.name!r} with {old.keys.kind.__name__} keys"
+            raise AssertionError(f"{old.name}: {text}: keep their name and key type")
+        yield old, newer[old.keys]
 
 
 def _compare_fields(old: Shape, new: Shape, path: str, seen: set[tuple[Shape, Shape]]) -> None:
@@ -227,7 +240,7 @@ def _list_members(shape: Shape, outer: int | None = None) -> list[tuple[Shape, i
     return sorted(members, key=lambda each: "" if each[0].has_fields else str(each[0].kind))
 
 
-def _take_turns(own: Persistent, other: Persistent, value: Any, changes: list[str]) -> None:
+def _take_turns(own: Declaration, other: Declaration, value: Any, changes: list[str]) -> None:
     stored = _encode_state(own, value)
     loaded = other.decode(stored)
     unknown = other.find_unknown_fields(loaded, stored)
@@ -265,10 +278,10 @@ def _mutate(value: Any, twin: Any, change: str) -> tuple[Any, Any]:
     return value, twin
 
 
-def _encode_state(declared: Persistent, value: Any) -> bytes:
+def _encode_state(declared: Declaration, value: Any) -> bytes:
     """Encode and validate state as a host would on an actor's first save."""
     encoded = declared.encode(value)
-    declared.check(value, encoded, declared.encode_baseline(None, None))
+    declared.check(value, encoded, b"")
     return encoded
 
 

@@ -319,6 +319,13 @@ def find_failing_seed(expected: str, plan: Plan, first: int) -> int:
             "MessagesApplyOnce: the balances add up to [0-9]",
             evolve(TRANSFERS, duration_ms=20_000),
         ),
+        # -- entries
+        catching("rollbacks_keep_entries", "EntriesFollowState", evolve(TRANSFERS, duration_ms=20_000)),
+        catching(
+            "reads_ignore_savepoints",
+            "EntriesFollowState",
+            evolve(TRANSFERS, duration_ms=6000, faults=(Fault(500, "slow_store", 0, 100, 5000),)),
+        ),
         # -- sidecars
         catching("update_before_all_have_locked", "BarrierOrder: round", SIDECARS),
         catching("unlock_without_update", "BarrierOrder: .* gets unlock", SIDECARS),
