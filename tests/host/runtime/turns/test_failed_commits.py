@@ -362,6 +362,90 @@ async def test_cancelled_call_leaves_its_changes_to_a_subscription_that_waits_fo
         reading.cancel()
 
 
+async def test_subscription_outlasts_a_failure_after_its_reminder_was_stored() -> None:
+    link, store = connect()
+    async with ActorTestCluster([Planner], store=store) as cluster:
+        planner = cluster.client.actor(Planner, "a")
+        reading = asyncio.ensure_future(drain(planner.plan(1, 1)))
+        await cluster.advance(100)
+        await planner.add()
+        link.faults = ["request lost"]
+        with pytest.raises(CallError, match="request lost"):
+            await planner.add()
+        await reading
+
+
+async def test_reader_who_leaves_during_a_failing_commit_keeps_a_tasks_changes() -> None:
+    class Counting(Planner):
+        @method
+        async def count_later(self) -> None:
+            async def work() -> None:
+                await asyncio.sleep(0.5)
+                self.cents += 7
+                link.faults, link.latency_s = ["request lost"], 0.5
+
+            self.context.start_task(work())
+
+    link, store = connect()
+    async with ActorTestCluster([Counting], store=store) as cluster:
+        counting = cluster.client.actor(Counting, "a")
+        await counting.count_later()
+        reading = asyncio.ensure_future(drain(counting.follow(1)))
+        await cluster.advance(1100)
+        reading.cancel()
+        await cluster.advance(3000)
+        assert await counting.read() == 7
+
+
+class Renewing(Account):
+    @method(interleave=True)
+    async def cancel(self) -> None:
+        await self.context.cancel_reminder("interest")
+
+    @method(interleave=True)
+    async def renew(self, fail_after_s: float | None = None) -> None:
+        await self.context.remind("interest", due_ms=1000, period_ms=10**9)
+        if fail_after_s is not None:
+            await asyncio.sleep(fail_after_s)
+            raise ValueError
+
+    @method(interleave=True)
+    async def renew_and_wait(self) -> AsyncIterator[None]:
+        await self.renew()
+        await asyncio.sleep(0.5)
+        yield None
+
+    @method(interleave=True)
+    async def count(self) -> int:
+        return len(await self.context.reminders())
+
+
+@pytest.mark.parametrize("renews", [False, True])
+@pytest.mark.parametrize("start_ms", range(1000, 1900, 100))
+async def test_completion_does_not_hide_that_its_reminder_was_cancelled(start_ms: int, *, renews: bool) -> None:
+    async with ActorTestCluster([Renewing], store=connect(latency_s=0.1)[1]) as cluster:
+        account = cluster.client.actor(Renewing, "a")
+        await account.renew()
+        await cluster.advance(start_ms)
+        cancelling = asyncio.ensure_future(account.cancel())
+        await cluster.advance(250)
+        if renews:
+            await account.renew()
+        await cancelling
+        assert await account.count() == renews
+
+
+@pytest.mark.parametrize("is_first", [False, True])
+async def test_subscription_keeps_a_reminder_that_a_failing_call_has_set_too(*, is_first: bool) -> None:
+    async with ActorTestCluster([Renewing]) as cluster:
+        account = cluster.client.actor(Renewing, "a")
+        calls = [drain(account.renew_and_wait()), account.renew(0.2)]
+        first = asyncio.ensure_future(calls.pop(0 if is_first else 1))
+        await cluster.advance(100)
+        await asyncio.gather(first, *calls, return_exceptions=True)
+        assert await account.count() == 1
+
+
 class Raw(Actor):
     async def on_reminder(self, name: str, payload: bytes) -> None: ...
 
@@ -398,6 +482,22 @@ async def test_overlapping_turn_stores_no_half_of_a_failed_raw_save(fault: str) 
         await asyncio.gather(raw.run(["wait"]), raw.run([*steps, "remind", "save new"]), return_exceptions=True)
         has_reminder = await store.load_reminder(RAW, "r", fence=0) is not None
         assert ((await store.load(RAW, 0)).value == b"new") == has_reminder
+
+
+async def test_rejected_raw_save_is_not_stored_later() -> None:
+    _, store = connect("rejected")
+    async with ActorTestCluster([Raw], store=store) as cluster:
+        await cluster.client.actor(Raw, "a").run(["try 1", "remind"])
+        assert (await store.load(RAW, 0)).value is None
+
+
+async def test_raw_saves_that_share_a_commit_share_its_rejection() -> None:
+    async with ActorTestCluster([Raw], store=connect("none", "rejected", latency_s=0.1)[1]) as cluster:
+        raw = cluster.client.actor(Raw, "a")
+        await raw.run(["load"])
+        _, second, third = await asyncio.gather(*(raw.run([f"save {n}"]) for n in range(3)), return_exceptions=True)
+        assert isinstance(second, CallError)
+        assert str(second) == str(third)
 
 
 async def test_failed_raw_save_does_not_replace_what_was_loaded_after_it() -> None:
