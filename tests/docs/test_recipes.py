@@ -56,7 +56,7 @@ async def test_deposit_counts_once_whenever_the_host_crashes(load: Load) -> None
 
 @pytest.mark.slow
 async def test_deposit_counts_twice_without_the_check(load: Load) -> None:
-    broken = RECIPE.replace("if request_id in ledger.receipts", "if False")
+    broken = RECIPE.replace("if receipt := await self.receipts.get(request_id)", "if False")
     await load(broken.replace("== 500", "== 1000").replace("== 501", "== 1001")).test_deposit_counts_once()
 
 
@@ -81,11 +81,12 @@ async def test_receipts_expire(load: Load) -> None:
     recipe = load(RECIPE)
     async with ActorTestCluster([recipe.Account]) as cluster:
         alice = cluster.client.actor(recipe.Account, "alice")
-        await alice.deposit("a", 1)
-        for minutes, result in ((59, 1), (2, 2)):
+        await alice.deposit("z", 1)  # sorts last, so only a later page of the sweep has it
+        for minutes, deposits, result in ((59, 300, 1), (2, 1000, 2)):
             await cluster.advance(minutes * 60_000)
-            await alice.deposit(f"after {minutes}", 0)
-            assert await alice.deposit("a", 1) == result
+            for number in range(deposits):
+                await alice.deposit(f"after {minutes}: {number}", 0)
+            assert await alice.deposit("z", 1) == result
 
 
 @pytest.mark.slow

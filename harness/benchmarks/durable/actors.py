@@ -11,10 +11,11 @@ from pathlib import Path
 
 import msgspec
 
-from callboard.host import Actor, Host, PostgresStore, SqliteStore, method, persistent, run
+from callboard.host import Actor, Host, PostgresStore, SqliteStore, entries, method, persistent, run
 
 RECEIPTS = 1000
 KEEP_RECEIPTS = timedelta(hours=1)
+SWEEP_EVERY = 100
 
 
 @dataclass
@@ -58,10 +59,11 @@ class Receipt:
 
 @dataclass
 class Ledger:
-    """A counter, and its receipts by request id."""
+    """A counter, and the progress of the sweep through its receipts."""
 
     value: int = 0
-    receipts: dict[str, Receipt] = field(default_factory=dict)
+    requests: int = 0
+    swept: str = ""
 
 
 def make_request_id() -> str:
@@ -117,25 +119,44 @@ class BatchedCounter(Counter):
 
 
 class Account(Durable):
-    """A counter that is safe to retry, as in spec/guide/retries.md. It starts with `RECEIPTS` earlier requests."""
+    """A counter that is safe to retry, as in spec/guide/retries.md.
+
+    It starts as under constant load, with `RECEIPTS` receipts, of which half have expired. So its sweeps delete about
+    one receipt for each request.
+    """
 
     ledger = persistent(Ledger)
+    receipts = entries("receipts", str, Receipt)
 
     @method
     async def add(self, request_id: str) -> int:
         """Increment the value unless this request already has, and return the result."""
+        if not self.ledger.requests:
+            await self._add_earlier_requests()
+        if receipt := await self.receipts.get(request_id):
+            return receipt.result
         ledger = self.ledger
-        now = self.context.now()
-        if not ledger.receipts:
-            ledger.receipts = {make_request_id(): Receipt(0, now + KEEP_RECEIPTS) for _ in range(RECEIPTS)}
-        if request_id in ledger.receipts:
-            return ledger.receipts[request_id].result
         ledger.value += 1
-        ledger.receipts[request_id] = Receipt(ledger.value, now + KEEP_RECEIPTS)
-        for old_id, receipt in list(ledger.receipts.items()):
-            if receipt.expires < now:
-                del ledger.receipts[old_id]
+        await self.receipts.put(request_id, Receipt(ledger.value, self.context.now() + KEEP_RECEIPTS))
+        ledger.requests += 1
+        if ledger.requests % SWEEP_EVERY == 0:
+            await self._sweep()
         return ledger.value
+
+    async def _sweep(self) -> None:
+        page = await self.receipts.scan(after=self.ledger.swept, limit=2 * SWEEP_EVERY)
+        now = self.context.now()
+        for request_id, receipt in page.items():
+            if receipt.expires < now:
+                await self.receipts.delete(request_id)
+        self.ledger.swept = max(page) if len(page) == 2 * SWEEP_EVERY else ""
+
+    async def _add_earlier_requests(self) -> None:
+        for _ in range(RECEIPTS):
+            expires = self.context.now() + random.choice((-1, 1)) * KEEP_RECEIPTS
+            await self.receipts.put(make_request_id(), Receipt(0, expires))
+        self.ledger.requests = RECEIPTS + random.randrange(SWEEP_EVERY)  # so that accounts sweep at different times
+        await self.context.save_state()
 
     @method
     async def count(self) -> int:

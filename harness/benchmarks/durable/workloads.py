@@ -106,15 +106,15 @@ class Contender(Protocol):
         """Count the items of a cart. An `ObjectRuntime` can also read counters."""
 
 
-async def for_each(keys: Iterable[str], call: Callable[[str], Awaitable[object]]) -> None:
-    """Make a call for each key, `CALLERS` at a time."""
+async def for_each(keys: Iterable[str], call: Callable[[str], Awaitable[object]], callers: int = CALLERS) -> None:
+    """Make a call for each key, `callers` at a time."""
     remaining = iter(keys)
 
     async def call_remaining() -> None:
         for key in remaining:
             await call(key)
 
-    await asyncio.gather(*(call_remaining() for _ in range(CALLERS)))
+    await asyncio.gather(*(call_remaining() for _ in range(callers)))
 
 
 class ObjectRuntime(Contender):
@@ -146,7 +146,8 @@ class ObjectRuntime(Contender):
 
     async def prepare(self, workload: Workload) -> None:
         """Create or activate the workload's objects."""
-        await for_each(map(str, range(workload.keys)), lambda key: self.write(workload, key))
+        callers = 2 if workload.actor is Account else CALLERS  # an account's first call stores a thousand receipts
+        await for_each(map(str, range(workload.keys)), lambda key: self.write(workload, key), callers)
 
     async def verify(self, workload: Workload) -> None:
         """Read each object that the workload wrote. Raises ProcessError if it lost or repeated a write."""
