@@ -160,9 +160,7 @@ async def measure_entries(directory: Path, size: int) -> list[list[str]]:
 
 @click.command(help=__doc__)
 @click.option("--messages", type=click.IntRange(1, 250_000), default=18_000, show_default=True, help="History length.")
-@click.option(
-    "--entries", "size", type=click.IntRange(1), default=100_000, show_default=True, help="Entry count."
-)
+@click.option("--entries", "size", type=click.IntRange(1), default=100_000, show_default=True, help="Entry count.")
 def main(messages: int, size: int) -> None:
     """Run the benchmark and print the results."""
     kinds: dict[str, Any] = {"msgspec Struct": StructMessage, "dataclass": DataclassMessage}

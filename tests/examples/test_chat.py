@@ -3,13 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import os
-import re
-import signal
-import subprocess
-import sys
-from collections.abc import AsyncGenerator, AsyncIterator, Iterator
-from contextlib import asynccontextmanager, contextmanager, suppress
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import asynccontextmanager, suppress
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -20,23 +15,12 @@ from attrs import Factory, define
 from httpx2 import ASGITransport, AsyncClient
 from playwright.async_api import Locator, expect
 
-from callboard.cli.dependent import wrap_command
-from callboard.host import (
-    ActorKey,
-    CallError,
-    Commit,
-    MemoryStore,
-    Reminder,
-    Router,
-    Stored,
-    StoreUnavailableError,
-    VersionConflictError,
-)
+from callboard.host import CallError, Router
 from callboard.testing import ActorTestCluster
-from harness.cluster.processes import DEADLINE_S, HOST, REPOSITORY, Cluster, PortLease, wait_until
-from harness.cluster.programs import find_program, suggest_package
+from harness.cluster.processes import DEADLINE_S, Cluster, wait_until
 from harness.tools.docs import GUIDE, extract_blocks
 from tests.examples.loading import EXAMPLES, load_example
+from tests.examples.serving import FAULTS, UnreliableStore, interrupt, kill_owner, run_uvicorn, serve_example
 from tests.support.browser import PHONE, find_readability_problems, open_page
 
 example = load_example("chat/chat.py")
@@ -99,34 +83,6 @@ async def watch(chat: Any) -> AsyncIterator[Screen]:
         reader = tasks.create_task(program["watch"](chat, screen))
         yield screen
         reader.cancel()
-
-
-class UnreliableStore(MemoryStore):
-    """Fails while `outage` is set. It "refuses" requests, "loses replies", or "conflicts", which ends an activation."""
-
-    outage = ""
-
-    def check(self, outage: str) -> None:
-        if self.outage == outage:
-            raise StoreUnavailableError(f"the store {outage}")
-
-    async def load(self, key: ActorKey, fence: int) -> Stored:
-        self.check("refuses")
-        return await super().load(key, fence)
-
-    async def commit(self, commit: Commit) -> int:
-        self.check("refuses")
-        if self.outage == "conflicts":
-            raise VersionConflictError("the store has another version")
-        version = await super().commit(commit)
-        self.check("loses replies")
-        return version
-
-    async def save_reminder(self, reminder: Reminder, *, fence: int, replaces: str | None = None) -> bool:
-        self.check("refuses")
-        saved = await super().save_reminder(reminder, fence=fence, replaces=replaces)
-        self.check("loses replies")
-        return saved
 
 
 def test_the_guide_quotes_the_example() -> None:
@@ -241,28 +197,6 @@ async def test_a_deploy_does_not_wait_for_a_silent_model() -> None:
         assert cluster.clock.now_ms() - began_ms < 2_000
 
 
-async def interrupt(cluster: ActorTestCluster, store: UnreliableStore, fault: str) -> None:
-    owner = cluster.owner(example.Chat, "a")
-    if fault == "deploy":
-        for host in tuple(cluster.hosts):
-            await cluster.add_host()
-            await cluster.stop(host)
-    elif fault == "crash":
-        await cluster.kill(owner)
-        await cluster.add_host()
-    elif fault == "lost lease":
-        await cluster.isolate(owner)
-        await cluster.advance(10_000)
-        await cluster.rejoin(owner)
-    else:
-        store.outage = fault
-        await cluster.advance(3_000)
-        store.outage = ""
-
-
-FAULTS = ["deploy", "crash", "lost lease", "refuses", "loses replies", "conflicts"]
-
-
 async def ask_until_confirmed(chat: Any, question: str) -> None:
     while True:
         with suppress(CallError):
@@ -283,9 +217,11 @@ async def test_a_reader_gets_each_word_once_despite_faults(fault: str, after_ms:
             await cluster.advance(100)
             asking = asyncio.create_task(ask_until_confirmed(chat, "why"))
             await cluster.advance(after_ms)
-            await interrupt(cluster, store, fault)
+            await interrupt(cluster, store, fault, cluster.owner(example.Chat, "a"))
             await asking
-            await asyncio.gather(ask_until_confirmed(chat, "how"), interrupt(cluster, store, fault))
+            await asyncio.gather(
+                ask_until_confirmed(chat, "how"), interrupt(cluster, store, fault, cluster.owner(example.Chat, "a"))
+            )
             await cluster.until(lambda: screen.is_done(1))
             screen.assert_complete("why", "how")
 
@@ -300,7 +236,7 @@ async def test_an_answer_is_finished_without_a_reader(fault: str) -> None:
         await chat.ask("1", "why")
         await chat.ask("2", "how")
         await cluster.advance((WORDS - 1) * WORD_MS)  # the first answer ends during the fault
-        await interrupt(cluster, store, fault)
+        await interrupt(cluster, store, fault, cluster.owner(example.Chat, "a"))
         await cluster.advance(4 * WORDS * WORD_MS)
         async with watch(chat) as screen:
             await cluster.advance(WORD_MS // 2)
@@ -323,36 +259,6 @@ async def test_statuses_tell_the_page_whether_to_retry() -> None:
         assert (await browser.post(f"{url}/stop")).status_code == 204
 
 
-@contextmanager
-def run_uvicorn(cluster: str, directory: Path, *flags: str) -> Iterator[subprocess.Popen[bytes]]:
-    """Run the example with its state and its log in `directory`."""
-    environment = {**os.environ, "CALLBOARD_ADDRESS": cluster, "PYTHONPATH": str(REPOSITORY / "impl")}
-    command = [sys.executable, "-m", "uvicorn", "chat:app", f"--app-dir={EXAMPLES / 'chat'}", *flags]
-    with (
-        (directory / "log").open("wb") as log,
-        subprocess.Popen(
-            wrap_command(*command, number=signal.SIGTERM),  # after SIGKILL, the workers would stay
-            cwd=directory,
-            env=environment,
-            stdout=log,
-            stderr=log,
-            start_new_session=True,
-        ) as process,
-    ):
-        try:
-            yield process
-        finally:
-            with suppress(ProcessLookupError):
-                os.killpg(process.pid, signal.SIGKILL)
-
-
-def find_listener(address: str) -> int:
-    """Return the id of the process that listens on `address`."""
-    command = [find_program("ss", suggest_package("iproute2")), "-Hltnp", f"sport = :{address.rpartition(':')[2]}"]
-    (pid,) = set(re.findall(r"pid=(\d+)", subprocess.check_output(command, text=True)))
-    return int(pid)
-
-
 async def wait_for_more(answer: Locator, seen: str) -> str:
     """Wait until the page shows more of an answer than `seen`, and return what it shows."""
 
@@ -369,64 +275,50 @@ async def wait_for_more(answer: Locator, seen: str) -> str:
 @pytest.mark.process
 async def test_the_page_survives_a_reload_a_killed_worker_and_a_deploy(tmp_path: Path) -> None:
     long_question = " ".join(map(str, range(2_000)))  # the model repeats it, which takes minutes
-    lease = PortLease(1)
-    url = f"http://{HOST}:{lease.ports[0]}/"
-    flags = ["--workers=2", "--timeout-graceful-shutdown=1", "--timeout-worker-healthcheck=60"]
     timeout_ms = DEADLINE_S * 1000
 
-    def count_started_workers() -> int:
-        return (tmp_path / "log").read_text().count("Application startup complete")
+    async with (
+        Cluster(1) as cluster,
+        serve_example("chat", cluster.addresses[0], tmp_path) as server,
+        Router(cluster=cluster.addresses[0], namespace="chat") as router,
+        open_page(server.url, requests_may_fail=True, **PHONE) as page,
+    ):
+        answers = page.locator(".answer")
+        for question in (long_question, "Is <b>this</b> next?"):
+            await page.get_by_label("Question").fill(question)
+            await page.get_by_role("button", name="Ask").click()
+            await expect(page.get_by_label("Question")).to_have_value("", timeout=timeout_ms)
+        seen = await wait_for_more(answers.first, "")
 
-    async with Cluster(1) as cluster:
-        with run_uvicorn(cluster.addresses[0], tmp_path, f"--port={lease.ports[0]}", *flags) as server:
-            await wait_until(lambda: count_started_workers() == 2, what="both workers have started")
-            lease.release()
-            async with (
-                Router(cluster=cluster.addresses[0], namespace="chat") as router,
-                open_page(url, requests_may_fail=True, **PHONE) as page,
-            ):
-                answers = page.locator(".answer")
-                for question in (long_question, "Is <b>this</b> next?"):
-                    await page.get_by_label("Question").fill(question)
-                    await page.get_by_role("button", name="Ask").click()
-                    await expect(page.get_by_label("Question")).to_have_value("", timeout=timeout_ms)
-                seen = await wait_for_more(answers.first, "")
+        await page.reload()
+        seen = await wait_for_more(answers.first, seen)
 
-                await page.reload()
-                seen = await wait_for_more(answers.first, seen)
+        kill_owner(router, "Chat", page.url.split("/")[-2])
+        await page.get_by_text("Reconnecting").wait_for()
+        seen = await wait_for_more(answers.first, await answers.first.text_content() or "")
+        await server.wait_for_workers(3)
 
-                owner = router.client.owner("Chat", page.url.split("/")[-2])
-                assert owner is not None
-                os.kill(find_listener(owner.address), signal.SIGKILL)
-                await page.get_by_text("Reconnecting").wait_for()
-                seen = await wait_for_more(answers.first, await answers.first.text_content() or "")
-                await wait_until(lambda: count_started_workers() == 3, what="uvicorn has replaced the worker")
+        await server.deploy()
+        seen = await wait_for_more(answers.first, await answers.first.text_content() or "")
 
-                server.send_signal(signal.SIGHUP)
-                await wait_until(
-                    lambda: (tmp_path / "log").read_text().count("Finished server process") == 2,
-                    what="both old workers have stopped",
-                )
-                seen = await wait_for_more(answers.first, await answers.first.text_content() or "")
+        await page.get_by_role("button", name="Stop").first.click()
+        await expect(page.get_by_role("button", name="Stop")).to_have_count(0, timeout=timeout_ms)
+        stopped, second = await answers.all_text_contents()
+        assert stopped.startswith(seen)
+        assert f"You asked: {long_question}".startswith(stopped), "no word is missing or repeated"
+        assert second.startswith("You asked: Is <b>this</b> next? I am")
+        assert second.endswith("my workers. ")
 
-                await page.get_by_role("button", name="Stop").first.click()
-                await expect(page.get_by_role("button", name="Stop")).to_have_count(0, timeout=timeout_ms)
-                stopped, second = await answers.all_text_contents()
-                assert stopped.startswith(seen)
-                assert f"You asked: {long_question}".startswith(stopped), "no word is missing or repeated"
-                assert second.startswith("You asked: Is <b>this</b> next? I am")
-                assert second.endswith("my workers. ")
-
-                await page.reload()
-                await expect(answers).to_have_text([stopped, second], timeout=timeout_ms)
-                assert await find_readability_problems(page) == []
+        await page.reload()
+        await expect(answers).to_have_text([stopped, second], timeout=timeout_ms)
+        assert await find_readability_problems(page) == []
 
 
 @pytest.mark.slow
 @pytest.mark.process
 async def test_sigterm_stops_web_server_during_join(tmp_path: Path) -> None:
     log = tmp_path / "log"
-    with run_uvicorn("127.0.0.1:1", tmp_path, "--port=0") as server:
+    with run_uvicorn("chat", "127.0.0.1:1", tmp_path, "--port=0") as server:
         await wait_until(lambda: "cannot register with the placement service" in log.read_text(), what="it joins")
         server.terminate()
         await wait_until(lambda: server.poll() is not None, what="it exits")

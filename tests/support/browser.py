@@ -12,6 +12,7 @@ from harness.cluster.processes import DEADLINE_S
 from harness.cluster.programs import find_program, suggest_package
 
 PHONE: dict[str, Any] = {"viewport": {"width": 360, "height": 740}, "is_mobile": True, "has_touch": True}
+FAILED_REQUESTS = ("Failed to load resource", "WebSocket connection to")
 READABILITY_SCRIPT = """() => {
   const parts = (colour) => {
     const [r, g, b, alpha = 1] = colour.match(/[0-9.]+/g).map(Number);
@@ -63,7 +64,7 @@ async def open_page(address: str, *, requests_may_fail: bool = False, **options:
             await page.goto(address)
             yield page
             if requests_may_fail:
-                errors = [error for error in errors if not error.startswith("Failed to load resource")]
+                errors = [error for error in errors if not error.startswith(FAILED_REQUESTS)]
             assert errors == [], f"the page reported errors: {errors}"
         finally:
             await browser.close()

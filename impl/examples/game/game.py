@@ -1,0 +1,282 @@
+"""Tic-tac-toe with a lobby and a clock. Games survive a reload, a deploy and a crash. Any worker can hold any socket.
+
+    pip install fastapi uvicorn websockets
+    callboard dev -- uvicorn game:app --workers 2 --timeout-graceful-shutdown 1 --timeout-worker-healthcheck 60
+
+Then open http://127.0.0.1:8000/ in two windows. spec/guide/subscriptions.md explains the design.
+"""
+
+from collections.abc import AsyncGenerator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Annotated, Literal
+
+from fastapi import Depends, FastAPI, Query, Response, WebSocket
+from fastapi.responses import FileResponse
+from live import Readers, relay
+from pydantic import BaseModel
+
+from callboard.host import Actor, Client, Host, method, persistent
+
+CLOCK_S = 120
+"""Each player's time for all moves."""
+AWAY_S = 20
+"""A player who stays away for this long forfeits."""
+LINES = ({0, 1, 2}, {3, 4, 5}, {6, 7, 8}, {0, 3, 6}, {1, 4, 7}, {2, 5, 8}, {0, 4, 8}, {2, 4, 6})
+
+
+class Watched(Actor):
+    """An actor that has subscriptions."""
+
+    async def on_activate(self) -> None:
+        """Create what exists only in memory."""
+        self.readers = Readers()
+
+
+@dataclass
+class Record:
+    """How many of a player's games ended in each way."""
+
+    won: int = 0
+    lost: int = 0
+    drawn: int = 0
+
+
+class Player(Watched):
+    """A player's record. The actor id is the player's name."""
+
+    record = persistent(Record)
+
+    @method
+    async def add_result(self, result: Literal["won", "lost", "drawn"]) -> None:
+        """Count a game. A message takes effect once, so this needs no request id."""
+        setattr(self.record, result, getattr(self.record, result) + 1)
+        self.readers.wake()
+
+    @method(interleave=True)
+    async def follow(self) -> AsyncGenerator[Record, None]:
+        """Stream the record."""
+        with self.readers.join(self.context.actor_id) as wait_for_change:
+            while True:
+                yield self.record
+                await wait_for_change()
+
+
+@dataclass
+class Seat:
+    """One side of a game."""
+
+    player: str
+    clock_s: int = CLOCK_S
+    away_s: int = 0
+
+
+@dataclass
+class Board:
+    """The state of a game. It has no seats before the start, and an `ending` after the end."""
+
+    seats: list[Seat] = field(default_factory=list)
+    moves: list[int] = field(default_factory=list)  # cells from 0 to 8; the first seat has the first move
+    winner: str | None = None
+    ending: str | None = None
+
+
+@dataclass
+class GameView:
+    """All that a page shows of a game, so a reader needs no position to resume."""
+
+    board: Board
+    present: list[str]
+
+
+class Game(Watched):
+    """One game. It counts time in ticks, which commit like any turn, so time stands still while it cannot be played."""
+
+    sends_messages = True
+    board = persistent(Board)
+
+    async def on_activate(self) -> None:
+        """Continue a running game."""
+        await super().on_activate()
+        for seat in self.board.seats if self.board.ending is None else ():
+            seat.away_s = 0  # everyone has lost their subscription, and needs time to return
+        self.context.start_timer("tick", self.tick, due_ms=1000, period_ms=1000)
+
+    async def on_reminder(self, name: str, payload: bytes) -> None:
+        """Do nothing. The reminder only activates a game whose players have both left, so that its ticks can end it."""
+
+    @method
+    async def start(self, players: list[str]) -> None:
+        """Seat the players."""
+        self.board.seats = [Seat(player) for player in players]
+        await self.context.remind("activate", period_ms=60_000, due_ms=60_000)
+        self.readers.wake()
+
+    @method
+    async def move(self, player: str, number: int, cell: int) -> None:
+        """Play the move with this number, counted from 0. If the game is past it, as for a retry, do nothing."""
+        board = self.board
+        if number < len(board.moves) or board.ending is not None:
+            return
+        if number > len(board.moves) or not board.seats or player != board.seats[number % 2].player:
+            raise ValueError(f"it is not the turn of {player!r} to play move {number}")
+        if cell not in range(9) or cell in board.moves:
+            raise ValueError(f"cell {cell} is not free")
+        board.moves.append(cell)
+        if any(line <= set(board.moves[number % 2 :: 2]) for line in LINES):
+            await self.finish(player, "three in a row")
+        elif len(board.moves) == 9:
+            await self.finish(None, "the board is full")
+        self.readers.wake()
+
+    async def tick(self) -> None:
+        """Count a second on the clock, and for each player who is away."""
+        board = self.board
+        if not board.seats or board.ending is not None:
+            return
+        for seat in board.seats:
+            seat.away_s = 0 if seat.player in self.readers.present else seat.away_s + 1
+        moving, waiting = board.seats if len(board.moves) % 2 == 0 else board.seats[::-1]
+        moving.clock_s -= 1
+        if max(moving.away_s, waiting.away_s) >= AWAY_S:
+            stayed = [seat.player for seat in board.seats if seat.away_s < AWAY_S]
+            await self.finish(stayed[0] if stayed else None, "forfeit")
+        elif moving.clock_s == 0:
+            await self.finish(waiting.player, "out of time")
+        self.readers.wake()
+
+    async def finish(self, winner: str | None, ending: str) -> None:
+        """End the game. The messages commit with the result, so no crash can separate them."""
+        self.board.winner, self.board.ending = winner, ending
+        for seat in self.board.seats:
+            record = self.context.send(Player, seat.player)
+            await record.add_result("drawn" if winner is None else "won" if winner == seat.player else "lost")
+        await self.context.send(Lobby, "main").remove(int(self.context.actor_id))
+        await self.context.cancel_reminder("activate")
+
+    @method(interleave=True)
+    async def follow(self, player: str) -> AsyncGenerator[GameView, None]:
+        """Stream the game. The player is present for as long as this runs."""
+        with self.readers.join(player) as wait_for_change:
+            while True:
+                yield GameView(self.board, self.readers.present)
+                await wait_for_change()
+
+
+@dataclass
+class Tables:
+    """The state of the lobby."""
+
+    waiting: str | None = None
+    started: int = 0
+    games: dict[str, int] = field(default_factory=dict)  # the number of each player's running game
+
+
+@dataclass
+class LobbyView:
+    """What one player sees of the lobby."""
+
+    present: list[str]
+    waiting: str | None
+    game: int | None
+
+
+class Lobby(Watched):
+    """Pairs the players who want a game."""
+
+    sends_messages = True
+    tables = persistent(Tables)
+
+    @method
+    async def play(self, player: str) -> None:
+        """Start a game with the player who is waiting, or wait instead. A retry finds the player seated or waiting."""
+        tables, other = self.tables, self.tables.waiting
+        if player in tables.games:
+            return
+        if other is None or other == player or other not in self.readers.present:
+            tables.waiting = player
+        else:
+            tables.waiting = None
+            tables.started += 1
+            tables.games[other] = tables.games[player] = tables.started
+            await self.context.send(Game, str(tables.started)).start([other, player])
+        self.readers.wake()
+
+    @method
+    async def remove(self, game: int) -> None:
+        """Free the players of a game that has ended."""
+        self.tables.games = {player: number for player, number in self.tables.games.items() if number != game}
+        self.readers.wake()
+
+    @method(interleave=True)
+    async def follow(self, player: str) -> AsyncGenerator[LobbyView, None]:
+        """Stream the lobby."""
+        with self.readers.join(player) as wait_for_change:
+            while True:
+                yield LobbyView(self.readers.present, self.tables.waiting, self.tables.games.get(player))
+                await wait_for_change()
+
+
+@asynccontextmanager
+async def lifespan(app: FastAPI) -> AsyncGenerator[None, None]:
+    """Run a host in each worker, so that the workers share the actors."""
+    async with Host(namespace="game", actors=[Lobby, Game, Player]) as host:
+        app.state.client = host.client
+        yield
+
+
+app = FastAPI(lifespan=lifespan)
+
+
+async def get_player(player: Annotated[str, Query(pattern=r"^[A-Za-z0-9]{1,20}$")]) -> str:
+    """Return the name in the URL. Anyone can claim any name, so authenticate your users here."""
+    return player
+
+
+async def get_client() -> Client:
+    """Return this worker's client."""
+    client: Client = app.state.client
+    return client
+
+
+Name = Annotated[str, Depends(get_player)]
+Actors = Annotated[Client, Depends(get_client)]
+
+
+class Move(BaseModel):
+    """The command of a game's socket."""
+
+    number: int
+    cell: int
+
+
+@app.get("/")
+async def show_page() -> Response:
+    """Serve the page, which gets its content from the sockets."""
+    return FileResponse(Path(__file__).with_name("game.html"))
+
+
+@app.websocket("/record")
+async def connect_record(socket: WebSocket, actors: Actors, player: Name) -> None:
+    """Show the player's record."""
+    await relay(socket, actors.actor(Player, player).follow)
+
+
+@app.websocket("/lobby")
+async def connect_lobby(socket: WebSocket, actors: Actors, player: Name) -> None:
+    """Show the lobby. Its only command asks for a game."""
+    lobby = actors.actor(Lobby, "main")
+    await relay(socket, lambda: lobby.follow(player), lambda _: lobby.play(player))
+
+
+@app.websocket("/games/{number}")
+async def connect_game(socket: WebSocket, actors: Actors, player: Name, number: int) -> None:
+    """Show a game, and accept moves."""
+    game = actors.actor(Game, str(number))
+
+    async def handle(text: str) -> None:
+        move = Move.model_validate_json(text)
+        await game.move(player, move.number, move.cell)
+
+    await relay(socket, lambda: game.follow(player), handle)

@@ -1,0 +1,116 @@
+"""What any application with live connections needs. Copy this file: it uses only callboard's public API.
+
+An actor keeps `Readers`, to wake its subscriptions and to know who is connected. A web worker passes a WebSocket to
+`relay`, which sends it a subscription's results and receives its commands. The actor may be on any other worker.
+"""
+
+import asyncio
+import logging
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
+from contextlib import aclosing, contextmanager, suppress
+from typing import TypeVar
+
+from fastapi import WebSocket, WebSocketDisconnect, status
+from fastapi.encoders import jsonable_encoder
+
+from callboard.host import ActorFailedError, BadCallError, CallError, StoreError
+
+log = logging.getLogger(__name__)
+Item = TypeVar("Item")
+
+
+class Readers:
+    """The subscriptions of one activation. Create it in `on_activate`: a new activation has no readers yet."""
+
+    def __init__(self) -> None:
+        self._users: dict[asyncio.Event, str] = {}
+
+    @property
+    def present(self) -> list[str]:
+        """The users who have at least one subscription, sorted."""
+        return sorted(set(self._users.values()))
+
+    def wake(self) -> None:
+        """Tell every subscription that something has changed."""
+        for changed in self._users:
+            changed.set()
+
+    @contextmanager
+    def join(self, user: str) -> Generator[Callable[[], Awaitable[None]], None, None]:
+        """Count a user as present, and provide a function that waits until there has been a further change."""
+        changed = asyncio.Event()
+
+        async def wait() -> None:
+            await changed.wait()
+            changed.clear()
+
+        self.wake()
+        self._users[changed] = user
+        try:
+            yield wait
+        finally:  # the reader has left, so this may change only memory
+            del self._users[changed]
+            self.wake()
+
+
+def is_final(error: BaseException | None) -> bool:
+    """Return whether a call was invalid or an actor's own code raised. Any other failure may pass."""
+    while type(error) is ActorFailedError:  # the method may only have passed on the failure of a call or a read
+        error = error.__cause__
+    return isinstance(error, BadCallError) or not isinstance(error, CallError | StoreError)
+
+
+async def resubscribe(subscribe: Callable[[], AsyncGenerator[Item, None]]) -> AsyncGenerator[Item, None]:
+    """Read a subscription through moves, crashes and store outages. Raises a CallError that `is_final`."""
+    while True:
+        try:
+            async with aclosing(subscribe()) as items:
+                async for item in items:
+                    yield item
+        except CallError as error:
+            if is_final(error):
+                raise
+            await asyncio.sleep(0.5)
+        else:
+            return
+
+
+async def relay(
+    socket: WebSocket,
+    subscribe: Callable[[], AsyncGenerator[object, None]],
+    handle: Callable[[str], Awaitable[object]] | None = None,
+) -> None:
+    """Connect a WebSocket to an actor until either side ends.
+
+    A failure closes the socket. After code 1013, the client should reconnect, and repeat its unconfirmed commands.
+    After code 1008, that would fail again.
+
+    Args:
+        socket: A socket that has not been accepted yet.
+        subscribe: Starts the subscription, whose results are sent as JSON.
+        handle: Runs a command of the client, and must be idempotent. It raises ValueError if the text is invalid.
+    """
+
+    async def receive() -> None:
+        while (message := await socket.receive())["type"] == "websocket.receive":
+            if handle is None or message.get("text") is None:
+                raise ValueError("the socket does not accept this message")
+            await handle(message["text"])
+        raise WebSocketDisconnect
+
+    await socket.accept()
+    code = status.WS_1000_NORMAL_CLOSURE
+    try:
+        async with asyncio.TaskGroup() as tasks, aclosing(resubscribe(subscribe)) as items:
+            receiving = tasks.create_task(receive())
+            async for item in items:
+                await socket.send_json(jsonable_encoder(item))
+            receiving.cancel()
+    except* WebSocketDisconnect:
+        pass
+    except* (CallError, ValueError) as failed:
+        error = failed.exceptions[0]
+        log.warning("closing %s: %s", socket.url.path, error)
+        code = status.WS_1008_POLICY_VIOLATION if is_final(error) else status.WS_1013_TRY_AGAIN_LATER
+    with suppress(WebSocketDisconnect, RuntimeError):  # the client may have closed it
+        await socket.close(code)

@@ -1,0 +1,219 @@
+"""Tests the game in impl/examples/game: its actors on virtual time, and its page in a real browser."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+from typing import Any, cast
+
+import pytest
+from playwright.async_api import Page, expect
+from websockets import ConnectionClosed, connect
+
+from callboard.host import Actor, ActorFailedError, CallError, Router, method
+from callboard.testing import ActorTestCluster
+from harness.cluster.processes import DEADLINE_S, Cluster
+from tests.examples.loading import load_example
+from tests.examples.serving import FAULTS, UnreliableStore, interrupt, kill_owner, serve_example
+from tests.support.browser import PHONE, find_readability_problems, open_page
+
+live = load_example("game/live.py")
+example = load_example("game/game.py")
+ACTORS = [example.Lobby, example.Game, example.Player]
+PLAYERS = ("ann", "bob")
+WINNING = (0, 3, 1, 4, 2)
+WAIT_MS = DEADLINE_S * 1000
+
+
+async def read_record(cluster: ActorTestCluster, player: str) -> tuple[int, int, int]:
+    async for record in live.resubscribe(cluster.client.actor(example.Player, player).follow):
+        return record.won, record.lost, record.drawn
+    raise AssertionError
+
+
+class Table:
+    """The first game of a cluster, with a reader for each player."""
+
+    def __init__(self, cluster: ActorTestCluster, tasks: asyncio.TaskGroup) -> None:
+        self.cluster = cluster
+        self.game: Any = cluster.client.actor(example.Game, "1")
+        self.view: Any = None
+        self.readers = {player: tasks.create_task(self.read(player)) for player in PLAYERS}
+
+    async def read(self, player: str) -> None:
+        async for view in live.resubscribe(lambda: self.game.follow(player)):
+            self.view = view
+
+    async def move(self, number: int, cell: int) -> None:
+        while True:
+            with suppress(CallError):
+                await self.game.move(PLAYERS[number % 2], number, cell)
+                return
+            await asyncio.sleep(0.5)
+
+    async def read_records(self) -> list[tuple[int, int, int]]:
+        await self.cluster.advance(120_000)
+        return [await read_record(self.cluster, player) for player in PLAYERS]
+
+
+@asynccontextmanager
+async def start_game(store: UnreliableStore | None = None) -> AsyncIterator[Table]:
+    async with (
+        ActorTestCluster(ACTORS, hosts=2, store=store, latency_ms=(5, 5)) as cluster,
+        asyncio.TaskGroup() as tasks,
+    ):
+        lobby = cluster.client.actor(example.Lobby, "main")
+        waiting = lobby.follow("ann")
+        await anext(waiting)
+        for player in ("ann", "ann", "bob", "bob"):  # each retries
+            await lobby.play(player)
+        await waiting.aclose()
+        table = Table(cluster, tasks)
+        await cluster.until(lambda: table.view is not None and bool(table.view.board.seats))
+        yield table
+        for reader in table.readers.values():
+            reader.cancel()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", FAULTS)
+@pytest.mark.parametrize("after_ms", [0, 7, 17])
+async def test_a_result_counts_once_despite_faults(fault: str, after_ms: int) -> None:
+    store = UnreliableStore()
+    async with start_game(store) as table:
+        for number, cell in enumerate(WINNING):
+            moving = asyncio.create_task(table.move(number, cell))
+            if number in {1, 4}:
+                await table.cluster.advance(after_ms)
+                await interrupt(table.cluster, store, fault, table.cluster.owner(example.Game, "1"))
+            await moving
+        assert await table.read_records() == [(1, 0, 0), (0, 1, 0)]
+        assert (table.view.board.moves, table.view.board.ending) == (list(WINNING), "three in a row")
+
+
+@pytest.mark.slow
+async def test_an_outage_runs_down_neither_a_clock_nor_an_absence() -> None:
+    store = UnreliableStore()
+    async with start_game(store) as table:
+        store.outage = "refuses"
+        await table.cluster.advance(2 * example.CLOCK_S * 1000)
+        store.outage = ""
+        await table.cluster.advance(10_000)
+        assert (table.view.board.ending, table.view.present) == (None, list(PLAYERS))
+        assert example.CLOCK_S - 12 <= table.view.board.seats[0].clock_s < example.CLOCK_S
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("away", "records"),
+    [((), [(0, 1, 0), (1, 0, 0)]), (("bob",), [(1, 0, 0), (0, 1, 0)]), (PLAYERS, [(0, 0, 1)] * 2)],
+    ids=["out of time", "forfeit", "abandoned"],
+)
+async def test_a_game_ends_without_moves_after_a_crash(away: tuple[str, ...], records: list[object]) -> None:
+    async with start_game() as table:
+        for player in away:
+            table.readers[player].cancel()
+        await table.cluster.kill(table.cluster.owner(example.Game, "1"))
+        await table.cluster.advance(example.CLOCK_S * 1000)
+        assert await table.read_records() == records
+
+
+@pytest.mark.parametrize(("player", "number", "cell"), [("ann", 1, 1), ("bob", 3, 1), ("bob", 1, 0), ("bob", 1, 9)])
+async def test_an_illegal_move_is_rejected(player: str, number: int, cell: int) -> None:
+    async with start_game() as table:
+        await table.move(0, 0)
+        with pytest.raises(ActorFailedError, match="ValueError") as caught:
+            await table.game.move(player, number, cell)
+        assert live.is_final(caught.value)
+
+
+async def test_resubscribing_outlasts_a_nested_timeout_but_not_an_exception() -> None:
+    class Flaky(Actor):
+        attempts = 0
+
+        @method(interleave=True)
+        async def follow(self) -> AsyncGenerator[int, None]:
+            self.attempts += 1
+            yield self.attempts
+            await self.context.actor(Flaky, "other", timeout_ms=100).fail(hangs=self.attempts == 1)
+
+        @method
+        async def fail(self, *, hangs: bool) -> None:
+            await asyncio.sleep(hangs)
+            raise KeyError
+
+    async with ActorTestCluster([Flaky]) as cluster:
+        items = live.resubscribe(cluster.client.actor(Flaky, "a").follow)
+        assert [await anext(items), await anext(items)] == [1, 2]
+        with pytest.raises(ActorFailedError, match="KeyError"):
+            await anext(items)
+
+
+async def click_cell(page: Page, cell: int) -> None:
+    await page.get_by_role("button", name=f"Cell {cell + 1}").click()
+
+
+async def expect_text(text: str, *pages: Page) -> None:
+    for page in pages:
+        await expect(page.locator("body")).to_contain_text(text, timeout=WAIT_MS)
+
+
+async def get_close_code(url: str, message: str | bytes) -> int:
+    async with connect(url) as socket:
+        await socket.send(message)
+        with suppress(ConnectionClosed):
+            async for _ in socket:
+                pass
+    return cast("int", socket.close_code)
+
+
+@pytest.mark.slow
+@pytest.mark.process
+async def test_two_players_finish_a_game_through_a_reload_a_crash_and_a_deploy(tmp_path: Path) -> None:
+    async with (
+        Cluster(1) as cluster,
+        serve_example("game", cluster.addresses[0], tmp_path) as server,
+        Router(cluster=cluster.addresses[0], namespace="game") as router,
+        open_page(server.url, requests_may_fail=True, **PHONE) as ann,
+    ):
+        bob = await ann.context.new_page()
+        await bob.goto(f"{server.url}?player=bob")
+        await ann.get_by_label("Your name").fill("ann")
+        await ann.get_by_role("button", name="Enter").click()
+        await expect_text("Connected: ann, bob", ann, bob)
+        await ann.get_by_role("button", name="Play").click()
+        await expect_text("ann (wants a game)", bob)
+        await bob.get_by_role("button", name="Play").click()
+
+        await click_cell(ann, 0)
+        await bob.reload()
+        await click_cell(bob, 3)
+        await expect_text("Your move", ann)
+        kill_owner(router, "Game", "1")
+        await click_cell(ann, 1)
+        await click_cell(bob, 4)
+        await server.wait_for_workers(3)
+        await server.deploy()
+        await click_cell(ann, 2)
+        await expect_text("ann wins: three in a row", ann, bob)
+        await expect_text("ann: 1 won, 0 lost, 0 drawn", ann)
+        await expect_text("bob: 0 won, 1 lost, 0 drawn", bob)
+        assert await find_readability_problems(ann) == []
+
+        await bob.get_by_role("button", name="Play").click()
+        await expect_text("bob (wants a game)", ann)
+        await ann.get_by_role("button", name="Play").click()
+        await click_cell(bob, 4)
+        await expect_text("Your move", ann)
+        await bob.close()
+        await expect_text("away", ann)
+        await ann.screenshot(path=tmp_path / "game.png")
+        await expect_text("ann wins: forfeit", ann)
+        await expect_text("ann: 2 won, 0 lost, 0 drawn", ann)
+
+        url = server.url.replace("http", "ws") + "games/9?player=eve"
+        for message in ("{", b"bytes", '{"number": 0, "cell": 0}', f'{{"number": {10**30}, "cell": 0}}'):
+            assert await get_close_code(url, message) == 1008
+        assert "Exception in ASGI application" not in server.read_log()
