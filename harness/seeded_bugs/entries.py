@@ -48,4 +48,5 @@ def reads_ignore_savepoints(patched: pytest.MonkeyPatch) -> None:
 @bug("EntriesFollowState", needs=Scope.CLUSTER)
 def deleted_entries_shorten_pages(patched: pytest.MonkeyPatch) -> None:
     """An entry whose deletion is not stored yet counts toward the limit of a scan."""
-    patched.setattr(writer, "_list_deleted", lambda _: frozenset())
+    patched.setattr(writer, "evolve", lambda wanted, **_: wanted)
+    patched.setattr(writer, "_is_complete", lambda *_: True)

@@ -24,6 +24,7 @@ from tests.examples.serving import FAULTS, UnreliableStore, interrupt, kill_owne
 from tests.support.browser import PHONE, find_readability_problems, open_page
 
 example = load_example("chat/chat.py")
+load_example("game/live.py")  # which the guide's reader imports
 EXCERPT, READER = extract_blocks(GUIDE / "subscriptions.md")
 WORDS = 30
 WORD_MS = 1_000

@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable, Mapping
 from typing import Any, Generic, Protocol, TypeVar, cast
 
-from callboard.host.actor.forwarding import forward_unknown_fields, retain_unknown_fields
+from callboard.host.actor.forwarding import forward_unknown_fields, retain_entry
 from callboard.host.actor.state import TOO_EARLY, Declaration, StateError
 from callboard.host.common.validation import find_number_problem
 from callboard.host.serialization.encoding import format_error
@@ -78,7 +78,7 @@ class MapDeclaration(Declaration):
         if not isinstance(value, MapDeclaration):  # a dataclass assigns the declaration itself, as a field's default
             raise AttributeError(f"{self.name} cannot be assigned: use put and delete")
 
-    def encode_entry(self, value: Any) -> bytes:
+    def encode_entry(self, key: bytes, value: Any) -> bytes:
         """Encode a value with the unknown fields that it was read or received with. Raises if it cannot be stored."""
         try:
             stored = self.encode(value)
@@ -89,17 +89,17 @@ class MapDeclaration(Declaration):
         if not self.codec.is_exact(value):
             self.check(value, stored, b"")
         if self.codec.has_objects:
-            stored = self._begin + forward_unknown_fields(value, stored[len(self._begin) :], self.codec)
+            stored = self._begin + forward_unknown_fields(value, stored[len(self._begin) :], self.codec, key)
         if len(stored) > ENTRY_BYTES_MAX:
             raise ValueError(f"it has {len(stored)} bytes; the limit is {ENTRY_BYTES_MAX}")
         return stored
 
-    def decode_entry(self, stored: bytes) -> Any:
+    def decode_entry(self, key: bytes, stored: bytes) -> Any:
         """Decode a value, and remember its unknown fields for this turn. Raises if it does not match the type."""
         value = self.decode(stored)
         if unknown := self.find_unknown_fields(value, stored):
             unknown.check_not_renamed(self.codec.shape)
-            retain_unknown_fields(value, stored[len(self._begin) :], self.codec)
+        retain_entry(key, unknown or None)
         return value
 
 
@@ -161,7 +161,7 @@ class Entries(Generic[K, V]):
         if find_number_problem("limit", limit, 1) or limit > PAGE_MAX:
             raise ValueError(f"{self._declared.name}: limit {limit!r:.80} is not between 1 and {PAGE_MAX}")
         keys = self._declared.keys
-        found = await self._access.read_entries(keys.select(after, before, limit, reverse=reverse))
+        found = await self._access.read_entries(keys.select(after, before, limit, reverse=bool(reverse)))
         page = ((cast("K", keys.decode(key)), stored) for key, stored in found.items())
         return {key: self._decode(key, stored) for key, stored in page}
 
@@ -175,7 +175,7 @@ class Entries(Generic[K, V]):
         """
         encoded = self._declared.keys.encode(key)
         try:
-            stored = self._declared.encode_entry(value)
+            stored = self._declared.encode_entry(encoded, value)
         except Exception as error:
             who = self._describe(key)
             raise StateError(f"{who} cannot be saved: {format_error('value', error)}") from error
@@ -183,11 +183,13 @@ class Entries(Generic[K, V]):
 
     async def delete(self, key: K) -> None:
         """Remove an entry if it exists, as part of the turn's commit. Raises like `put`."""
-        self._access.change_entry(self._declared.keys.encode(key), None)
+        encoded = self._declared.keys.encode(key)
+        self._access.change_entry(encoded, None)
+        retain_entry(encoded, None)
 
     def _decode(self, key: K, stored: bytes) -> V:
         try:
-            return cast("V", self._declared.decode_entry(stored))
+            return cast("V", self._declared.decode_entry(self._declared.keys.encode(key), stored))
         except Exception as error:
             text = format_error("value", error)
             if self._declared.has_current_version(stored):

@@ -37,12 +37,26 @@ def retain_unknown_fields(value: Any, payload: bytes, codec: Codec) -> None:
             found.warn_of_drop()
 
 
-def forward_unknown_fields(value: Any, payload: bytes, codec: Codec) -> bytes:
-    """Merge an outgoing value's unknown fields into its encoding, `payload`, and return the result."""
+def retain_entry(key: bytes, found: UnknownFields | None) -> None:
+    """Remember the unknown fields of an entry for the turn that has read it. None forgets those of an earlier value."""
+    if (sources := _sources.get()) is None:
+        return
+    retained, _, scope = sources
+    if found is None:
+        retained.entries.pop(key, None)
+    elif scope.is_open and not scope.is_subscription:  # other code cannot write entries, and may never end
+        retained.add_entry(key, found, scope)
+
+
+def forward_unknown_fields(value: Any, payload: bytes, codec: Codec, key: bytes = b"") -> bytes:
+    """Merge an outgoing value's unknown fields into its encoding, `payload`. For an entry, pass its `key`."""
     retained, attribute, _ = _sources.get() or (None, None, None)
     found: list[UnknownFields] = [retained] if retained else []
     if attribute is not None and (stored := attribute.unknown) is not None:
         found.append(stored)
         if stored.may_inherit(value, payload, codec) and (unsaved := attribute.find_unsaved_unknown()):
             found.append(unsaved)
-    return encode(merge_unknown_fields(value, payload, found, codec)) if found else payload
+    if not found:
+        return payload
+    replaced = [retained.entries[key]] if retained and key in retained.entries else []
+    return encode(merge_unknown_fields(value, payload, replaced, codec, found))

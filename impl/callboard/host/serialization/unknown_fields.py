@@ -2,7 +2,8 @@
 
 The state's root object always keeps its unknown fields. A nested object keeps them as long as it is the same Python
 object, and passes them to a replacement with the same class, parent and `id`. Other objects start without any.
-Outside the state, an object keeps its unknown fields only until the turn ends.
+Outside the state, an object keeps its unknown fields only until the turn ends. An entry that a turn has read is a
+root object for the rest of that turn, so it passes its unknown fields to the next value under its key.
 
 An unknown field is dropped if a validator would overwrite a known field with it, as in a rename.
 """
@@ -144,6 +145,10 @@ class RetainedFields(UnknownFields):
         """The keys of `nodes` by the turn that received the objects."""
         self._leftovers: list[int] = []
         """The other keys of `nodes`, oldest first."""
+        self.entries: dict[bytes, UnknownFields] = {}
+        """The entries that turns have read, by key."""
+        self._stored: set[int] = set()
+        """The keys of `nodes` that come from entries. The store still has their fields, so dropping them is no loss."""
 
     def __bool__(self) -> bool:
         return bool(self.nodes or self._addresses)
@@ -151,6 +156,21 @@ class RetainedFields(UnknownFields):
     def add_received(self, found: UnknownFields, turn: Hashable) -> None:
         """Track the objects of an argument or result until `release(turn)`."""
         self._add(found.nodes.values(), self._addresses.setdefault(turn, []))
+
+    def add_entry(self, key: bytes, found: UnknownFields, turn: Hashable) -> None:
+        """Like `add_received`, for an entry that the turn has read."""
+        self.add_received(found, turn)
+        self._stored.update(address for address in found.nodes if address in self.nodes)
+        self.entries.pop(key, None)
+        self.entries[key] = found
+        if len(self.entries) > RETAINED_MAX:
+            del self.entries[next(iter(self.entries))]
+
+    def _drop(self, address: int, *, is_lost: bool = True) -> None:
+        node = self.nodes.pop(address)
+        if is_lost and address not in self._stored:
+            _warn_of_drop(node, _TURN_ENDED)
+        self._stored.discard(address)
 
     def add_removed(self, before: UnknownFields, after: UnknownFields | None) -> None:
         """Track the objects that a save removed from the state, because a turn may put them back."""
@@ -161,7 +181,7 @@ class RetainedFields(UnknownFields):
             if id(node.value) in self.nodes or not (node.unknown or node.children):
                 continue
             if len(self.nodes) >= RETAINED_MAX and self._leftovers:  # a streaming turn may never end
-                _warn_of_drop(self.nodes.pop(self._leftovers.pop(0)), _TURN_ENDED)
+                self._drop(self._leftovers.pop(0))
             if len(self.nodes) < RETAINED_MAX:
                 self.nodes[id(node.value)] = node
                 addresses.append(id(node.value))
@@ -174,11 +194,12 @@ class RetainedFields(UnknownFields):
         if is_last:
             addresses += self._leftovers
             self._leftovers.clear()
+            self.entries.clear()
         for address in addresses:
             if state and address in state.nodes:
-                del self.nodes[address]
+                self._drop(address, is_lost=False)
             elif is_last:
-                _warn_of_drop(self.nodes.pop(address), _TURN_ENDED)
+                self._drop(address)
             else:
                 self._leftovers.append(address)
 
@@ -194,14 +215,18 @@ def find_unknown_fields(value: Any, payload: bytes, codec: Codec) -> UnknownFiel
     return UnknownFields(value, decode_plain(payload), codec, is_decoded=True) or None
 
 
-def merge_unknown_fields(value: Any, payload: bytes, found: Iterable[UnknownFields], codec: Codec) -> Any:
+def merge_unknown_fields(
+    value: Any, payload: bytes, found: Iterable[UnknownFields], codec: Codec, others: Iterable[UnknownFields] = ()
+) -> Any:
     """Return the plain form of `payload` (the encoded `value`) with its objects' unknown fields added.
 
+    A stored `value` is the successor of those in `found`. From `others`, only the same objects get their fields.
     Fields that would change the decoded value are left out. Decoding errors propagate.
     """
     plain, decode = decode_plain(payload), codec.decode
     top = _build_nodes(value, plain, codec.shape, (), is_decoded=False)
     added = [each for unknown in found for each in unknown.restore(top, is_state=codec.stored)]
+    added += [each for unknown in others for each in unknown.restore(top, is_state=False)]
     if not added or (loaded := _reencode(plain, decode)) == payload:
         return plain
     if loaded == (without := encode(decode(payload))):  # decoding alone may change `payload`: sets have no order

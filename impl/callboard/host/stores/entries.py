@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from itertools import islice
 
-from attrs import frozen
+from attrs import evolve, frozen
 
 from callboard.host.common.errors import StoreError
 
@@ -25,7 +25,7 @@ _ZERO = 1 << 63
 
 @frozen
 class EntryRange:
-    """Selects the first `limit` entries with `first <= key < end` that are not `skipped`, or the last in reverse."""
+    """Selects the first `limit` entries with `first <= key < end`, or the last in reverse. Stores omit `skipped`."""
 
     first: bytes
     end: bytes
@@ -45,7 +45,7 @@ class EntryRange:
     def apply(self, stored: Mapping[bytes, bytes], changes: Mapping[bytes, bytes | None]) -> dict[bytes, bytes]:
         """Like `take`, for stored entries in any order, and the changes that follow them. None is a deletion."""
         present = ((key, value) for key, value in {**stored, **changes}.items() if value is not None)
-        return self.take(sorted(present, reverse=self.reverse))
+        return evolve(self, skipped=frozenset()).take(sorted(present, reverse=self.reverse))
 
     def make_size_error(self) -> StoreError:
         """Build the error for a scan that exceeds `TOTAL_BYTES_MAX`."""

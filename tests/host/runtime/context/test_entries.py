@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, make_dataclass, replace
 from typing import Any, ClassVar, Generic, TypeVar, assert_type, cast
 
 import pytest
@@ -25,6 +25,7 @@ from callboard.host import (
     persistent,
 )
 from callboard.host.actor.definition import ActorType
+from callboard.host.serialization import unknown_fields
 from callboard.testing import ActorTestCluster
 from callboard.testing.property_checks import check_releases, check_values
 from tests.properties.reference.faulty_link import FaultyLink
@@ -122,7 +123,8 @@ async def test_keys_sort_as_in_python(is_stored: bool) -> None:
             await actor.notes.put(text, Note(text))
         if is_stored:
             await actor.context.save_state()
-        for keys, found in ((numbers, cast("Any", actor.pages)), (texts, actor.notes)):
+        maps: list[tuple[Any, Any]] = [(numbers, actor.pages), (texts, actor.notes)]
+        for keys, found in maps:
             assert list(await found.scan()) == keys
             assert list(await found.scan(reverse=True, limit=3)) == keys[:-4:-1]
             assert list(await found.scan(after=keys[0], before=keys[3])) == keys[1:3]
@@ -207,7 +209,11 @@ async def test_tasks_and_subscriptions_cannot_write() -> None:
             await anext(cluster.client.actor(Notebook, "a").watch(writes=True))
 
 
-async def test_scan_is_limited_in_bytes_without_deleted_entries() -> None:
+async def test_scan_is_limited_in_bytes_without_outdated_entries() -> None:
+    async def shrink(actor: Notebook) -> None:
+        await fill(actor, 17)
+        raise ValueError(f"found {len(await actor.pages.scan())}")
+
     async def drain(actor: Notebook) -> int:
         count = 0
         while page := await actor.pages.scan(limit=1):
@@ -220,6 +226,8 @@ async def test_scan_is_limited_in_bytes_without_deleted_entries() -> None:
         await run(cluster, lambda actor: actor.pages.put(16, bytes(MIB - 100)))
         with pytest.raises(ActorFailedError, match=r"scan of 'note' with limit=100 .* pass a lower limit"):
             await run(cluster, lambda actor: actor.pages.scan())
+        with pytest.raises(ActorFailedError, match="found 17"):
+            await run(cluster, shrink)
         assert await run(cluster, drain) == 17
 
 
@@ -287,6 +295,46 @@ async def test_values_follow_the_rules_for_schema_changes() -> None:
     for _ in range(2):
         assert await run_release(declare(RenamedNote, version=2, upgrade=upgrade), store, read) == RenamedNote("hi!")
     assert upgrades == [1, 1]
+
+
+async def test_unknown_fields_stay_with_their_entry(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def declare_release(state: Any, value: Any) -> type[Scripted]:
+        return type("Notebook", (declare(value),), {"type_name": "Notebook", "count": persistent(state)})
+
+    async def prepare(actor: Any) -> None:
+        actor.count.stars = 9
+        for key in ("edited", "moved", "read", "recreated"):
+            await actor.notes.put(key, NewerNote(key, 5))
+
+    async def rewrite(actor: Any) -> None:
+        notes = await actor.notes.scan()
+        await actor.notes.put("edited", replace(notes["edited"], text="!"))
+        await actor.notes.put("fresh", Note(""))
+        await actor.notes.put("target", notes["moved"])
+        await actor.notes.delete("recreated")
+        await actor.notes.put("recreated", Note(""))
+
+    monkeypatch.setattr(unknown_fields, "_warned", set())
+    newer = declare_release(make_dataclass("Cover", [("stars", int, 0)]), NewerNote)
+    await run_release(newer, store := MemoryStore(), prepare)
+    await run_release(declare_release(make_dataclass("Cover", []), Note), store, rewrite)
+    stars = {key: note.stars for key, note in (await run_release(newer, store, lambda a: a.notes.scan())).items()}
+    assert stars == {"edited": 5, "fresh": 0, "moved": 5, "read": 5, "recreated": 0, "target": 5}
+    assert "dropping unknown fields" not in caplog.text
+
+
+async def test_on_deactivate_need_not_know_of_a_deletion(caplog: pytest.LogCaptureFixture) -> None:
+    class Tidy(Notebook):
+        type_name = "Notebook"
+
+        async def on_deactivate(self, reason: object) -> None:
+            await self.pages.put(len(await self.pages.scan()), b"")
+
+    await run_release(Tidy, store := MemoryStore(), lambda actor: actor.context.delete())
+    assert await run_release(Notebook, store, lambda actor: actor.pages.scan()) == {}
+    assert "raised" not in caplog.text
 
 
 def test_property_checks_cover_entries() -> None:
