@@ -90,6 +90,7 @@ def plan_parts(size: str, jobs: int) -> list[Part]:
         sized("harness.benchmarks.slots", "--hosts 10 --types 1 --repeated 1"),
         sized("harness.benchmarks.engines", "--failovers 1 --seconds 0.2"),
         sized("harness.benchmarks.hosts", "--hosts 4 --seconds 5 --crashes 1", "--hosts 1000 --lease 12s --churn 0.2"),
+        sized("harness.benchmarks.fleet_model", "--hosts 4 --apart 6 leader", "--hosts 1000 --lease 12s"),
         sidecars,
         sized("harness.benchmarks.balancing", "--seconds 2"),
         sized("harness.benchmarks.deploys", "--turn 1"),
