@@ -25,6 +25,10 @@ ACTORS = [example.Lobby, example.Game, example.Player]
 PLAYERS = ("ann", "bob")
 WINNING = (0, 3, 1, 4, 2)
 WAIT_MS = DEADLINE_S * 1000
+RECORD_SOCKETS = """
+window.sockets = [];
+window.WebSocket = class extends WebSocket { constructor(url) { super(url); sockets.push(this); } };
+"""
 
 
 async def read_record(cluster: ActorTestCluster, player: str) -> tuple[int, int, int]:
@@ -151,6 +155,16 @@ async def test_resubscribing_outlasts_a_nested_timeout_but_not_an_exception() ->
             await anext(items)
 
 
+async def test_resubscribing_ends_if_on_activate_raises() -> None:
+    class Broken(example.Player):  # type: ignore[name-defined, misc]
+        async def on_activate(self) -> None:
+            raise KeyError
+
+    async with ActorTestCluster([Broken]) as cluster:
+        with pytest.raises(ActorFailedError, match="KeyError"):
+            await anext(live.resubscribe(cluster.client.actor(Broken, "a").follow))
+
+
 async def click_cell(page: Page, cell: int) -> None:
     await page.get_by_role("button", name=f"Cell {cell + 1}").click()
 
@@ -179,6 +193,7 @@ async def test_two_players_finish_a_game_through_a_reload_a_crash_and_a_deploy(t
         open_page(server.url, requests_may_fail=True, **PHONE) as ann,
     ):
         bob = await ann.context.new_page()
+        await bob.add_init_script(RECORD_SOCKETS)
         await bob.goto(f"{server.url}?player=bob")
         await ann.get_by_label("Your name").fill("ann")
         await ann.get_by_role("button", name="Enter").click()
@@ -187,7 +202,10 @@ async def test_two_players_finish_a_game_through_a_reload_a_crash_and_a_deploy(t
         await expect_text("ann (wants a game)", bob)
         await bob.get_by_role("button", name="Play").click()
 
+        await expect_text("Waiting for ann", bob)
+        await bob.evaluate("sockets.forEach((socket) => (socket.onmessage = null))")  # as if their worker froze
         await click_cell(ann, 0)
+        await expect_text("Your move", bob)
         await bob.reload()
         await click_cell(bob, 3)
         await expect_text("Your move", ann)

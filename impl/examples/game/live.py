@@ -55,7 +55,7 @@ class Readers:
 
 def is_final(error: BaseException | None) -> bool:
     """Return whether a call was invalid or an actor's own code raised. Any other failure may pass."""
-    while type(error) is ActorFailedError:  # the method may only have passed on the failure of a call or a read
+    while isinstance(error, ActorFailedError):  # the actor may only have passed on the failure of a call or the store
         error = error.__cause__
     return isinstance(error, BadCallError) or not isinstance(error, CallError | StoreError)
 

@@ -553,7 +553,12 @@ def _check_reported_problems(found: DiagnosticReport) -> Iterator[Finding]:
     ]
     for problem in (found.handoff.problems if found.handoff is not None else ()) or direct[:FINDINGS_MAX]:
         remedy = "Look for the cause in the log of that host or, after a crash, of the lost hosts."
-        if ": message" in problem:
+        if problem.endswith("are falling behind"):
+            remedy = (
+                "`callboard actor show TYPE ID` of the sender has the backlog. Unless it shows an error, send less, "
+                "make the receiver's method faster, or spread the messages over more receivers."
+            )
+        elif ": message" in problem:
             remedy = (
                 "`callboard actor show TYPE ID` of the sender has the backlog and any error, and the receiver's "
                 "host logs any traceback. Fix the cause, or use `callboard actor drop-message`."

@@ -14,6 +14,7 @@ from attrs import define, field
 from callboard.host.common.errors import (
     BrokenActivationError,
     GrantLostError,
+    MessageLimitError,
     StaleFenceError,
     StoreUnavailableError,
     VersionConflictError,
@@ -106,6 +107,8 @@ class TurnWarnings:
                 self.warn("turns fail because the state store is unavailable", turn=turn, error=str(error))
         elif isinstance(error, BrokenActivationError):  # the turn that failed first has logged the cause
             self.warn("a turn could not use the state store after an earlier failure", turn=turn, error=str(error))
+        elif isinstance(error, MessageLimitError):
+            self.warn("a turn was rejected because of its actor's backlog", turn=turn, error=str(error))
         elif isinstance(error, GrantLostError | StaleFenceError):
             self.warn("a turn continued after its host had lost the actor", turn=turn, error=str(error))
         elif isinstance(error, asyncio.CancelledError | VersionConflictError):  # a conflict means a second owner
