@@ -20,7 +20,17 @@ Item = TypeVar("Item")
 
 
 class Readers:
-    """The subscriptions of one activation. Create it in `on_activate`: a new activation has no readers yet."""
+    """The subscriptions of one activation. Create it in `on_activate`: a new activation has no readers yet.
+
+    Call `wake` after each change. A subscription yields first, because its first result has a timeout:
+
+        @method(interleave=True)
+        async def follow(self, user: str) -> AsyncGenerator[int, None]:
+            with self.readers.join(user) as wait_for_change:
+                while True:
+                    yield self.count
+                    await wait_for_change()
+    """
 
     def __init__(self) -> None:
         self._users: dict[asyncio.Event, str] = {}
@@ -70,6 +80,7 @@ async def resubscribe(subscribe: Callable[[], AsyncGenerator[Item, None]]) -> As
         except CallError as error:
             if is_final(error):
                 raise
+            log.info("subscribing again: %s", error)
             await asyncio.sleep(0.5)
         else:
             return
@@ -82,13 +93,13 @@ async def relay(
 ) -> None:
     """Connect a WebSocket to an actor until either side ends.
 
-    A failure closes the socket. After code 1013, the client should reconnect, and repeat its unconfirmed commands.
-    After code 1008, that would fail again.
+    A command may not have run until a result confirms it, so a client repeats such commands when it reconnects. The
+    exception is close code 1008, which means that a command or the subscription would fail again.
 
     Args:
         socket: A socket that has not been accepted yet.
         subscribe: Starts the subscription, whose results are sent as JSON.
-        handle: Runs a command of the client, and must be idempotent. It raises ValueError if the text is invalid.
+        handle: Runs a command of the client, and must be idempotent. It raises if the text is invalid.
     """
 
     async def receive() -> None:
@@ -108,9 +119,9 @@ async def relay(
             receiving.cancel()
     except* WebSocketDisconnect:
         pass
-    except* (CallError, ValueError) as failed:
+    except* Exception as failed:  # noqa: BLE001  # `handle` may raise anything
         error = failed.exceptions[0]
-        log.warning("closing %s: %s", socket.url.path, error)
+        log.warning("closing %s: %r", socket.url.path, error)
         code = status.WS_1008_POLICY_VIOLATION if is_final(error) else status.WS_1013_TRY_AGAIN_LATER
     with suppress(WebSocketDisconnect, RuntimeError):  # the client may have closed it
         await socket.close(code)
