@@ -89,6 +89,7 @@ def plot_throughput(databases: Mapping[str, Results]) -> Figure:
         axes.set_title(database, fontsize=10)
         axes.set_xlabel("calls per second (median and range)")
         axes.margins(x=0.15)
+        axes.locator_params(axis="x", nbins=5)
         axes.spines[["top", "right"]].set_visible(False)
     panels[0].invert_yaxis()
     figure.legend(*panels[0].get_legend_handles_labels(), loc="outside upper center", ncols=5, frameon=False)
