@@ -91,7 +91,7 @@ class GameView:
 
 
 class Game(Watched):
-    """One game. It counts time in ticks, which commit like any turn, so time stands still while it cannot be played."""
+    """One game. It counts time in ticks, which commit like any turn, so its clock stops during an outage."""
 
     sends_messages = True
     board = persistent(Board)
