@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 from typing import Any, cast
@@ -520,7 +521,28 @@ async def test_cancelled_read_does_not_interrupt_a_later_turns_commit() -> None:
         await asyncio.gather(*calls)
 
 
-async def test_version_that_cleanup_has_raised_confirms_no_commit() -> None:
+def test_killed_hosts_abandoned_commit_is_collected_without_an_event_loop() -> None:
+    class Streaming(Raw):
+        @method
+        async def stream(self) -> AsyncIterator[bytes | None]:
+            yield await self.run(["save 1"])
+
+    async def kill_during_commit() -> None:
+        async with ActorTestCluster([Streaming], store=connect(latency_s=0.2)[1]) as cluster:
+            actor = cluster.client.actor(Streaming, "a")
+            await actor.run(["load"])
+            call = asyncio.ensure_future(drain(actor.stream()))
+            await cluster.advance(10)
+            call.cancel()
+            await cluster.advance(10)
+            await cluster.kill(cluster.owner(Streaming, "a"))
+
+    asyncio.run(kill_during_commit())
+    gc.collect()  # pytest reports an exception in a finalizer
+
+
+@pytest.mark.parametrize("version", [1, 7])
+async def test_version_that_cleanup_has_raised_confirms_no_commit(version: int) -> None:
     link, store = connect("request lost")
     async with ActorTestCluster([Planner], store=store) as cluster:
         planner, key = cluster.client.actor(Planner, "a"), ActorKey("default", "Planner", "a")
@@ -530,7 +552,7 @@ async def test_version_that_cleanup_has_raised_confirms_no_commit() -> None:
         with pytest.raises(CallError, match="request lost"):
             await planner.read()
         memory = cast("MemoryStore", link.store)
-        memory._values[key] = Stored(None, 7)  # as `forget_unused` does, if a neighbor's row had this version
+        memory._values[key] = Stored(None, version)  # as `forget_unused` does, if a neighbor's row had this version
         with pytest.raises(CallError, match="no state that could show"):
             await waiting
         await reads
