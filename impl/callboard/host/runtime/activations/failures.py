@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from callboard.host.actor.turn import Turn, get_current_turn
-from callboard.host.common.errors import ActorFailedError, NotOwnerError
+from callboard.host.common.errors import ActorFailedError, NotOwnerError, OutcomeUnknownError
 from callboard.host.common.limits import Stats
 from callboard.host.common.logs import TurnWarnings
 from callboard.host.common.remote_errors import format_message, serialize_exception
@@ -44,7 +44,10 @@ class TurnFailures:
         if isinstance(error, GeneratorExit) and get_current_turn() is not turn:
             raise error
         self._stats.types[turn.key.actor_type].methods[turn.method].failed += 1
-        self._warnings.log_failure(turn.name, error, reaches_caller=turn.is_awaited)
+        if type(error) is OutcomeUnknownError and turn.is_save_failure(error):  # not a bug of the actor
+            self._warnings.warn("a turn's shared commit failed", turn=turn.name, error=str(error))
+        else:
+            self._warnings.log_failure(turn.name, error, reaches_caller=turn.is_awaited)
         if isinstance(error, asyncio.CancelledError):
             return (
                 format_message(error) or "code in the actor cancelled the turn's task, or a task that the turn awaited"

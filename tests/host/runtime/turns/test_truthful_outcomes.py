@@ -1,0 +1,182 @@
+"""Errors and streamed results agree with the store. tests/properties/reference/ledger.py searches for further cases."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncGenerator
+from contextlib import aclosing, suppress
+from typing import cast
+
+import pytest
+
+from callboard.host import (
+    Actor,
+    CallError,
+    MemoryStore,
+    MessageLimitError,
+    OutcomeUnknownError,
+    StateStore,
+    entries,
+    method,
+    persistent,
+)
+from callboard.testing import ActorTestCluster
+from tests.properties.reference.faulty_link import FaultyLink
+
+pytestmark = pytest.mark.virtual_time
+
+
+class Shop(Actor):
+    sends_messages = reentrant = True
+    orders = persistent(int)
+    notes = entries("notes", int, int)
+
+    async def on_activate(self) -> None:
+        self.changed = asyncio.Event()
+
+    async def apply(self, steps: str) -> None:
+        for step in steps.split():
+            match step:
+                case "order":
+                    self.orders += 1
+                case "put":
+                    await self.notes.put(0, 1)
+                case "wake":
+                    self.changed.set()
+                    self.changed.clear()
+                case "send" | "flood":
+                    for _ in range(1001 if step == "flood" else 1):
+                        await self.context.send(Shop, "other").run("")
+                case "sleep":
+                    await asyncio.sleep(0.05)
+                case "save":
+                    await self.context.save_state()
+                case "save-in-group":
+                    async with asyncio.TaskGroup() as tasks:
+                        tasks.create_task(self.context.save_state())
+                case "task":
+                    self.context.start_task(self.apply("sleep order wake"))
+                case "delete":
+                    await self.context.delete()
+                case "reenter":
+                    await self.context.actor(Shop, self.context.actor_id).run("delete")
+                case _:
+                    raise ValueError(step)
+
+    @method
+    async def run(self, steps: str) -> None:
+        await self.apply(steps)
+
+    @method(interleave=True)
+    async def overlap(self, steps: str) -> int:
+        await self.apply(steps)
+        return self.orders
+
+    @method
+    async def forward(self, steps: str) -> None:
+        await self.context.send(Shop, "a").run(steps)
+
+    @method(interleave=True)
+    async def follow(self, wait_s: float, *, reads_entries: bool = False) -> AsyncGenerator[int, None]:
+        yield 0
+        while True:
+            await self.changed.wait()
+            found = (await self.notes.get(0) or 0) if reads_entries else self.orders
+            if wait_s:
+                await asyncio.sleep(wait_s)
+            yield found
+
+
+def make_cluster() -> tuple[ActorTestCluster, FaultyLink]:
+    link = FaultyLink(MemoryStore())
+    link.latency_s = 0.002
+    return ActorTestCluster([Shop], store=cast("StateStore", link)), link
+
+
+async def collect(results: AsyncGenerator[int, None], seen: list[int | type]) -> None:
+    try:
+        async with aclosing(results):
+            async for each in results:
+                seen.append(each)  # noqa: PERF401
+    except CallError as error:
+        seen.append(type(error))
+
+
+@pytest.mark.parametrize(
+    ("steps", "overlapping", "faults", "cause", "stored"),
+    [
+        ("order send wake", "", ["rejected"], MessageLimitError, 0),
+        ("order send wake save", "", ["rejected"], MessageLimitError, 0),
+        ("order wake flood", "", [], MessageLimitError, 0),
+        ("order save order send wake", "", ["none", "rejected"], MessageLimitError, 1),
+        ("order send wake", "sleep", ["rejected"], OutcomeUnknownError, 1),
+        ("order send save-in-group", "sleep", ["rejected"], OutcomeUnknownError, 1),
+        ("order wake sleep send", "", ["none", "rejected"], OutcomeUnknownError, 1),
+    ],
+)
+async def test_only_a_turn_that_is_not_stored_fails_with_the_message_limit(
+    *, steps: str, overlapping: str, faults: list[str], cause: type, stored: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    cluster, link = make_cluster()
+    async with cluster:
+        shop = cluster.client.actor(Shop, "a")
+        others = asyncio.gather(collect(shop.follow(0), []), return_exceptions=True)
+        await cluster.advance(100)
+        link.faults = list(faults)
+        outcomes = await asyncio.gather(shop.overlap(overlapping), shop.run(steps), return_exceptions=True)
+        assert isinstance(outcomes[1], CallError)
+        assert type(outcomes[1].__cause__) is cause
+        await cluster.advance(100)
+        assert await shop.overlap("") == stored
+        assert not [each for each in caplog.records if each.exc_info or each.levelno >= logging.ERROR]
+        others.cancel()
+
+
+@pytest.mark.parametrize(
+    ("calls", "faults", "expected"),
+    [
+        (["order wake sleep raise"], [], [0, OutcomeUnknownError]),
+        (["order wake"], ["request lost"], [0, OutcomeUnknownError]),
+        (["task", "sleep", "raise"], [], [0, 1]),  # the second call has saved the task's change
+        (["task", "", "raise"], [], [0, OutcomeUnknownError]),
+        (["put wake sleep raise"], [], [0, OutcomeUnknownError]),
+        (["order wake raise"], [], [0, 0]),
+        (["wake sleep raise"], [], [0, 0]),
+        (["order sleep raise", "wake"], [], [0, 0]),
+        (["wake", "order raise"], [], [0, 0]),
+        (["wake", "order"], ["request lost"], [0, 0]),
+        (["send wake"], ["rejected"], [0, 0]),
+    ],
+)
+async def test_subscription_ends_only_if_it_may_have_read_an_undone_change(
+    calls: list[str], faults: list[str], expected: list[int | type]
+) -> None:
+    cluster, link = make_cluster()
+    async with cluster:
+        shop, seen = cluster.client.actor(Shop, "a"), list[int | type]()
+        reading = asyncio.ensure_future(collect(shop.follow(1, reads_entries="put" in calls[0]), seen))
+        await cluster.advance(100)
+        link.faults = list(faults)
+        for steps in calls:
+            with suppress(CallError):
+                await shop.run(steps)
+            await cluster.advance(30)
+        await cluster.advance(2000)
+        assert seen == expected
+        reading.cancel()
+
+
+@pytest.mark.parametrize("steps", ["delete save", "reenter"])
+async def test_message_that_commits_a_deletion_early_deletes_nothing(
+    steps: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with ActorTestCluster([Shop]) as cluster:
+        shop = cluster.client.actor(Shop, "a")
+        await shop.run("order")
+        await cluster.client.actor(Shop, "sender").forward(steps)
+        await cluster.advance(5000)
+        assert await shop.overlap("") == 1
+        assert "while run handles a message" in caplog.text
+        await shop.run(steps)  # a call may do so
+        assert await shop.overlap("") == 0
