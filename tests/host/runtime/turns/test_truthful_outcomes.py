@@ -28,7 +28,7 @@ pytestmark = pytest.mark.virtual_time
 
 
 class Shop(Actor):
-    sends_messages = reentrant = True
+    sends_messages = True
     orders = persistent(int)
     notes = entries("notes", int, int)
 
@@ -55,12 +55,17 @@ class Shop(Actor):
                 case "save-in-group":
                     async with asyncio.TaskGroup() as tasks:
                         tasks.create_task(self.context.save_state())
+                case "save-and-wait":
+                    try:
+                        await self.context.save_state()
+                    finally:
+                        await asyncio.sleep(0.05)
+                case "save-in-parallel":
+                    await asyncio.gather(self.apply("order save"), self.apply("order send wake save"))
                 case "task":
                     self.context.start_task(self.apply("sleep order wake"))
                 case "delete":
                     await self.context.delete()
-                case "reenter":
-                    await self.context.actor(Shop, self.context.actor_id).run("delete")
                 case _:
                     raise ValueError(step)
 
@@ -112,7 +117,9 @@ async def collect(results: AsyncGenerator[int, None], seen: list[int | type]) ->
         ("order save order send wake", "", ["none", "rejected"], MessageLimitError, 1),
         ("order send wake", "sleep", ["rejected"], OutcomeUnknownError, 1),
         ("order send save-in-group", "sleep", ["rejected"], OutcomeUnknownError, 1),
-        ("order wake sleep send", "", ["none", "rejected"], OutcomeUnknownError, 1),
+        ("order wake sleep order send", "", ["none", "rejected"], MessageLimitError, 1),
+        ("order send wake save-and-wait", "", ["rejected"], OutcomeUnknownError, 1),
+        ("save-in-parallel", "", ["none", "rejected"], OutcomeUnknownError, 2),
     ],
 )
 async def test_only_a_turn_that_is_not_stored_fails_with_the_message_limit(
@@ -167,16 +174,13 @@ async def test_subscription_ends_only_if_it_may_have_read_an_undone_change(
         reading.cancel()
 
 
-@pytest.mark.parametrize("steps", ["delete save", "reenter"])
-async def test_message_that_commits_a_deletion_early_deletes_nothing(
-    steps: str, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_message_that_commits_a_deletion_early_deletes_nothing(caplog: pytest.LogCaptureFixture) -> None:
     async with ActorTestCluster([Shop]) as cluster:
         shop = cluster.client.actor(Shop, "a")
         await shop.run("order")
-        await cluster.client.actor(Shop, "sender").forward(steps)
+        await cluster.client.actor(Shop, "sender").forward("delete save")
         await cluster.advance(5000)
         assert await shop.overlap("") == 1
-        assert "while run handles a message" in caplog.text
-        await shop.run(steps)  # a call may do so
+        assert "Shop/a.run handles a message" in caplog.text
+        await shop.run("delete save")  # a call may do so
         assert await shop.overlap("") == 0
