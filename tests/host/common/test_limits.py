@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from random import Random
+
 import pytest
 
 from callboard.core.state.slot_records import LEASE_MS_MAX, HandoffSettings
 from callboard.host import CallSettings
 from callboard.host.client.settings import PAYLOAD_BYTES_LIMIT
-from callboard.host.common.limits import ReminderSettings, shorten_for_drift
+from callboard.host.common.limits import ReminderSettings, add_jitter, shorten_for_drift
 from tests.support.endless import HOUR_MS
 
 
@@ -22,3 +24,7 @@ def test_settings_have_upper_bounds() -> None:
     )
     with pytest.raises(ValueError, match="payload_bytes_max: 1073741825 is above"):
         CallSettings(payload_bytes_max=PAYLOAD_BYTES_LIMIT + 1)
+
+
+def test_jitter_only_shortens_a_delay() -> None:
+    assert {add_jitter(8, Random(seed)) for seed in range(50)} == {6, 7, 8}

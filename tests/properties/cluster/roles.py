@@ -53,3 +53,9 @@ def get_pending(world: World) -> dict[int, tuple[int, ...]]:
 def is_retaining(world: World, host: HostProcess) -> bool:
     """Return whether a host still runs an actor whose slot it has released."""
     return any(host.retained(ACTOR_TYPE, slot) for slot in get_pending(world))
+
+
+def is_in_round(world: World) -> bool:
+    """Return whether a leader has locked a sidecar, and has yet to unlock it."""
+    protocols = (each.sidecar.protocol for each in world.sidecars.processes)
+    return any(each.served and each.locked for each in protocols)

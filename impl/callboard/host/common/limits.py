@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from random import Random
 
 from attrs import define, field, frozen
 
@@ -66,7 +67,8 @@ class ReminderSettings:
     Attributes:
         loaded_max: How many reminders are kept in memory. The rest wait for a later scan.
         deliveries_max: How many handlers run concurrently.
-        retry_ms: The initial delay after a failed delivery. It doubles with each failure.
+        retry_ms: The initial delay after a failed delivery. It doubles with each failure. Jitter shortens each delay by
+            up to a quarter.
         retry_max_ms: The maximum retry delay.
     """
 
@@ -96,6 +98,11 @@ class ReminderSettings:
     def compute_crash_backoff_ms(self, attempts: int) -> int:
         """Return the redelivery delay after `attempts` consecutive deliveries were lost with their hosts."""
         return min(self.retry_ms << min(4 * (attempts - 1), 32), LOST_MAX_MS) if attempts else 0
+
+
+def add_jitter(delay_ms: int, random: Random) -> int:
+    """Shorten a retry delay at random. Otherwise two handlers that deadlock once would meet again at every retry."""
+    return random.randint(delay_ms - delay_ms // 4, delay_ms)
 
 
 @frozen(kw_only=True)

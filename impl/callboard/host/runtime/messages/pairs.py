@@ -12,7 +12,7 @@ from operator import attrgetter
 from attrs import define, field
 
 from callboard.core.state.table_view import HostEntry
-from callboard.host.common.limits import ReminderSettings
+from callboard.host.common.limits import ReminderSettings, add_jitter
 from callboard.host.stores.base import ActorKey
 from callboard.system import System
 from callboard.util.permits import Permits
@@ -97,7 +97,8 @@ class Backoff:
     def record_failure(self, pair: Pair) -> None:
         """Delay the pair after any failure."""
         pair.failures += 1
-        pair.due_ms = max(pair.due_ms, self._clock.now_ms() + self._settings.compute_backoff_ms(pair.failures))
+        delay_ms = add_jitter(self._settings.compute_backoff_ms(pair.failures), self._random)
+        pair.due_ms = max(pair.due_ms, self._clock.now_ms() + delay_ms)
 
     def record_crash(self, pair: Pair) -> None:
         """Delay the pair, and possibly its line, after the receiver's host was lost during an attempt."""

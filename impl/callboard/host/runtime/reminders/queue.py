@@ -87,6 +87,11 @@ class ReminderQueue:
         if self._heap[0] == (due_ms, name):
             self._arm()
 
+    def put_back(self, entry: QueueEntry) -> None:
+        """Schedule an entry again that `pop_due` has returned."""
+        counts = {"failures": entry.failures, "lost": entry.lost}
+        self.schedule(entry.name, entry.slot, entry.due_ms, again=entry.again, raised=entry.raised, **counts)
+
     def has_due(self) -> bool:
         """Return whether a reminder has become due and is still waiting for its delivery."""
         return any(name in self.entries for name in self._ready)
