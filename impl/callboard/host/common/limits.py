@@ -67,8 +67,8 @@ class ReminderSettings:
     Attributes:
         loaded_max: How many reminders are kept in memory. The rest wait for a later scan.
         deliveries_max: How many handlers run concurrently.
-        retry_ms: The initial delay after a failed delivery. It doubles with each failure. Jitter shortens each delay by
-            up to a quarter.
+        retry_ms: The initial delay after a failed delivery. It doubles with each failure. For reminders and
+            messages, jitter shortens each delay by up to a quarter.
         retry_max_ms: The maximum retry delay.
     """
 
@@ -101,7 +101,7 @@ class ReminderSettings:
 
 
 def add_jitter(delay_ms: int, random: Random) -> int:
-    """Shorten a retry delay at random. Otherwise two handlers that deadlock once would meet again at every retry."""
+    """Shorten a retry delay by up to a quarter. Otherwise two handlers that deadlock would meet at every retry."""
     return random.randint(delay_ms - delay_ms // 4, delay_ms)
 
 

@@ -5,7 +5,7 @@ A host scans the store when it is granted slots, and then periodically: first af
 
 A delivery is a turn. It reads the reminder, calls `on_reminder`, and commits the handler's changes together with the
 reminder's deletion or next due time, unless the reminder was replaced meanwhile. If the host dies first, the next owner
-redelivers it.
+redelivers it. A host runs one delivery of each reminder at a time.
 
 A delivery queues like a call, but has no deadline. Queued and long-running deliveries do not count toward the
 concurrency limit, so they cannot block others. No delivery starts while `accesses_max` others are waiting for the
