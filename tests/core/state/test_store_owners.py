@@ -28,7 +28,7 @@ from callboard.core.state.commands import (
 )
 from callboard.core.state.records import ResultCode
 from callboard.core.state.slot_records import EARLIER_HOSTS, LEASE_MS_MAX, HostRecord, OwnedStore, StoreOwnership
-from callboard.core.state.snapshot import encode_state
+from callboard.core.state.snapshot import decode_state, encode_state
 from callboard.core.state.store_owners import (
     FAILOVER,
     FENCE_MAX,
@@ -40,7 +40,7 @@ from callboard.core.state.store_owners import (
     generation_after,
 )
 from callboard.core.state.versions import MAX_NEW_GENERATION, Policy
-from tests.support.leader_driver import SETTINGS, LeaderDriver
+from tests.support.leader_driver import NAME, SETTINGS, LeaderDriver
 from tests.support.log_driver import Log, LogDriver
 from tests.support.store_owners import fail_over, host
 
@@ -542,3 +542,23 @@ def test_generations_are_random_once_sequential_ones_run_out() -> None:
     assert generation_after(generated, generated, "third") not in {generated, generated + 1}, (
         "the new generation is one that the store may already have seen"
     )
+
+
+@pytest.mark.parametrize("index", [2**63, 2**64 - 1, 2**64, 10**200])
+def test_index_of_a_reported_claim_is_compared_exactly_after_a_snapshot(index: int) -> None:
+    """Released replicas compare it exactly too, so a cap would make this release diverge from them."""
+    driver = LeaderDriver()
+    driver.join(1, host("a", StoreOwnership()))
+    first = driver.namespace.stores[0].floor
+    driver.new_leader()
+    driver.join(2, host("a", fail_over(first, 1), process="p2"))
+
+    def report(reported: int, failover: int) -> ResultCode:
+        found = fail_over(evolve(first, owner=f"{first.owner.rpartition('.')[0]}.{reported}"), failover)
+        joining = host("a", found, process=f"p{failover}")
+        code = driver.add(CommitHostBatch(driver.state.epoch, NAME, (joining,))).code
+        driver.state = decode_state(encode_state(driver.state))
+        return code
+
+    codes = [report(index, 3), report(index - 1, 4), report(index, 5)]
+    assert codes == [ResultCode.OK, ResultCode.CONFLICT, ResultCode.OK]
