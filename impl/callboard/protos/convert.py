@@ -11,7 +11,7 @@ from itertools import chain, repeat
 from typing import Any, TypeVar
 
 import msgspec
-from attrs import evolve, fields_dict
+from attrs import asdict, evolve, fields_dict
 from google.protobuf.message import Message
 
 from callboard.core.hosts.balancer import LISTED_MAX, Report, SlotLoads
@@ -58,7 +58,14 @@ from callboard.core.hosts.messages import (
 from callboard.core.hosts.tables import SlotRange, TableDelta, TypeChanges
 from callboard.core.state.records import ACTOR_TYPES_PER_HOST_MAX, CONTROL_CHARACTER, NAME_LENGTH_MAX
 from callboard.core.state.slot_membership import LABELS_MAX
-from callboard.core.state.slot_records import SLOT_BITS_MAX, SLOT_BITS_MIN, HostFault, HostRecord, StoreOwnership
+from callboard.core.state.slot_records import (
+    SLOT_BITS_MAX,
+    SLOT_BITS_MIN,
+    HandoffSettings,
+    HostFault,
+    HostRecord,
+    StoreOwnership,
+)
 from callboard.core.state.table_view import HostEntry
 from callboard.core.state.versions import Policy
 from callboard.protos.generated import host_pb2
@@ -69,6 +76,8 @@ MESSAGE_BYTES_MAX = 64 * 1024 * 1024
 """The largest message to a host, a router or a relay. Only snapshots come near it."""
 TYPES_MAX = 1_000_000
 """Maximum entries per column, in addition to the message size limit."""
+DURATION_MS_MAX = (1 << 32) - 1
+"""The longest duration in a 32-bit field: about 49 days."""
 
 _NO_REPORT = HealthReport()
 _Message = TypeVar("_Message", bound=Message)
@@ -128,6 +137,14 @@ def from_message(record_class: type[_Record], message: Message) -> _Record:
         return msgspec.convert(message, record_class, from_attributes=True)
     except msgspec.ValidationError as error:
         raise ValueError(f"{message.DESCRIPTOR.name}: {error}") from None
+
+
+def fit_settings(settings: HandoffSettings) -> HandoffSettings:
+    """Return the settings, capped at what their fields can hold.
+
+    A log or a backup may have a longer failure timeout. No lease is that long, so the cap shortens no wait for one.
+    """
+    return HandoffSettings(**{name: min(value, DURATION_MS_MAX) for name, value in asdict(settings).items()})
 
 
 def decode_usage(usage: host_pb2.Usage, slots: int) -> Report:
@@ -590,7 +607,8 @@ def encode_server_message(
     """Encode a message from leader `replica_id` to a host. Tables are encoded separately, once for all hosts."""
     match effect:
         case SendWelcome(_, welcome):
-            message = to_message(host_pb2.Welcome, welcome, replica_id=replica_id, for_development=for_development)
+            fitting = evolve(welcome, settings=fit_settings(welcome.settings))
+            message = to_message(host_pb2.Welcome, fitting, replica_id=replica_id, for_development=for_development)
             return host_pb2.ServerMessage(welcome=message)
         case SendReply(_, reply):
             return host_pb2.ServerMessage(reply=encode_reply(reply))

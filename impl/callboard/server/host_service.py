@@ -431,8 +431,8 @@ class HostService:
             policy=namespace.policy.value,
             applied_index=self._group.state.applied_index,
             leader_known=self._group.leader_id() is not None,
-            leave_ms=namespace.settings.leave_ms,
-            silence_ms=watch_timeout_ms(namespace.policy, namespace.settings),
+            leave_ms=min(namespace.settings.leave_ms, convert.DURATION_MS_MAX),
+            silence_ms=min(watch_timeout_ms(namespace.policy, namespace.settings), convert.DURATION_MS_MAX),
             replicas=self._directory.get(request.addresses_given),
         )
         return update.SerializeToString()

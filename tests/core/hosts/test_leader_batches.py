@@ -9,7 +9,7 @@ from attrs import evolve
 
 from callboard.core.hosts import leader
 from callboard.core.hosts.known_hosts import BLACKOUT_TIMEOUTS
-from callboard.core.hosts.leader import INSTALL_TICKS, Joins
+from callboard.core.hosts.leader import INSTALL_TICKS, STORE_TAKEOVERS_MAX, Joins
 from callboard.core.hosts.leader_events import LeaderLimits, ProposalDone
 from callboard.core.hosts.messages import SlotRun
 from callboard.core.state.commands import (
@@ -23,8 +23,9 @@ from callboard.core.state.commands import (
 )
 from callboard.core.state.records import NAME_LENGTH_MAX, CommandResult, ResultCode
 from callboard.core.state.slot_membership import REASON_LENGTH_MAX
-from callboard.core.state.slot_records import HostMember, HostRecord
+from callboard.core.state.slot_records import EARLIER_HOSTS, HostMember, HostRecord, StoreOwnership
 from tests.support.leader_driver import NAME, SETTINGS, LeaderDriver, list_pending_slots, record, set_up_two_hosts
+from tests.support.store_owners import host as host_with_store
 
 TICK_MS = SETTINGS.tick_ms
 HOST = HostRecord("h", "h:1", ("T",), "p")
@@ -266,3 +267,29 @@ def test_mass_host_failures_are_split_to_fit_log_entries() -> None:
     while driver.namespace.members:
         driver.commit_all()
         driver.at(driver.now_ms + SETTINGS.tick_ms)
+
+
+@pytest.mark.parametrize("as_member", [False, True])
+def test_joins_wait_while_many_takeovers_do_but_removals_continue(as_member: bool) -> None:
+    driver, lease_ms = LeaderDriver(), 10 * SETTINGS.failure_timeout_ms
+
+    def report_new_store(number: int) -> None:
+        member = driver.namespace.members.get("a") if as_member else None
+        process = member.host.process if member else f"p{number}"
+        found = StoreOwnership(fence=10 * number << 32, lease_ms=lease_ms)
+        driver.hello(1, host_with_store("a", found, f"memory-{number}", process), member.incarnation if member else 0)
+        driver.at(driver.now_ms + TICK_MS)
+        driver.commit_all()
+
+    for number in range(1, STORE_TAKEOVERS_MAX + 5):
+        report_new_store(number)
+    assert [each.name for each in driver.namespace.tombstones.values()].count(EARLIER_HOSTS) == STORE_TAKEOVERS_MAX
+    driver.at(driver.now_ms + SETTINGS.failure_timeout_ms)
+    driver.commit_all()
+    assert not driver.namespace.members
+    driver.new_leader()
+    driver.hello(2, record("b"))
+    assert driver.closed() == [(2, "RESOURCE_EXHAUSTED")]
+    driver.at(driver.now_ms + SETTINGS.wait_ms(lease_ms))
+    driver.commit_all()
+    assert driver.join(3, record("b"))

@@ -12,7 +12,10 @@ from attrs import evolve
 from structlog.testing import capture_logs
 
 from callboard.consensus.interface import ApplyResult, NotApplied, OutcomeUnknown, ProposalError
-from callboard.core.state.slot_records import HandoffSettings, HostMark
+from callboard.core.state.commands import ConfigureNamespace
+from callboard.core.state.slot_records import LEASE_MS_MAX, HandoffSettings, HostMark
+from callboard.core.state.versions import Policy
+from callboard.host import MemoryStore
 from callboard.protos.generated import admin_pb2
 from callboard.server.admin.changes import run_logged
 from callboard.server.replica import Replica
@@ -32,6 +35,7 @@ from tests.support.replicas import (
     run_replica,
     until,
 )
+from tests.support.store_owners import fail_over
 
 
 async def run_ok(replica: Replica, *arguments: str) -> str:
@@ -201,3 +205,51 @@ async def test_the_leader_logs_each_change_that_may_have_happened(error: BaseExc
     with capture_logs() as lines, pytest.raises(type(error)):
         await run_logged("ada", change, admin_pb2.DeleteNamespaceRequest(name="shop"))
     assert [each["operator"] for each in lines] == ["ada"] * is_logged
+
+
+@pytest.mark.virtual_time
+async def test_longer_lease_cannot_overflow_the_failure_timeout() -> None:
+    store = MemoryStore()
+    store.store_id = "durable"
+    async with ActorTestCluster([Cart], store=store, handoff=HandoffSettings(failure_timeout_ms=2**32 - 1)) as cluster:
+        with pytest.raises(StatusError, match="lease 7000 ms would raise the failure timeout to 4294968315 ms"):
+            await cluster.operate(
+                "ConfigureNamespace", admin_pb2.ConfigureNamespaceRequest(namespace=NAMESPACE, lease_ms=7000)
+            )
+
+
+@pytest.mark.virtual_time
+async def test_failure_timeout_that_an_earlier_release_overflowed_is_harmless() -> None:
+    store = MemoryStore()
+    store.store_id = "durable"
+    async with ActorTestCluster([Cart], store=store, handoff=HandoffSettings(failure_timeout_ms=2**32 - 1)) as cluster:
+        leader_epoch = await cluster.replicas["replica-1"].wait_for_leader_epoch()
+        change = leader_epoch.proposer.propose(ConfigureNamespace(NAMESPACE, 7000))
+        assert (await cluster.processes["replica-1"].start(change)).succeeded
+        await cluster.operate("Status", admin_pb2.StatusRequest())
+        await cluster.add_host()
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize(
+    "handoff", [HandoffSettings(drain_ms=2**32 - 1), HandoffSettings(tick_ms=2**31 - 1, failure_timeout_ms=2**32 - 1)]
+)
+async def test_routers_get_tables_despite_the_longest_settings(handoff: HandoffSettings) -> None:
+    async with ActorTestCluster([Cart], policy=Policy.EVENTUAL, handoff=handoff) as cluster:
+        assert cluster.owner(Cart, "a") == "host-1"
+
+
+@pytest.mark.virtual_time
+async def test_deleting_a_namespace_states_the_wait_for_leases() -> None:
+    async with ActorTestCluster([Cart]) as cluster:
+        await cluster.stop("host-1")
+        found = await cluster.store.get_ownership(NAMESPACE)
+        marked = evolve(fail_over(found, 1), lease_ms=LEASE_MS_MAX)
+        await cluster.store.set_ownership(NAMESPACE, marked, replaces=found.owner)
+        joining = asyncio.ensure_future(cluster.add_host("host-2"))
+        await cluster.until(lambda: "host-2" in cluster.hosts)
+        joining.cancel()
+        await cluster.stop("host-2")
+        with pytest.raises(StatusError, match=r"try again in 24h30m0s\. A change of leader restarts") as rejected:
+            await cluster.operate("DeleteNamespace", admin_pb2.DeleteNamespaceRequest(name=NAMESPACE))
+        assert rejected.value.code is Code.FAILED_PRECONDITION

@@ -25,11 +25,11 @@ from callboard.core.state.commands import (
     TakeStore,
 )
 from callboard.core.state.records import ReplicatedState
-from callboard.core.state.sidecar_records import SidecarRecord
+from callboard.core.state.sidecar_records import SidecarMember, SidecarNamespace, SidecarRecord
 from callboard.core.state.slot_records import Balance, HostMark, HostRecord, StoreOwnership
 from callboard.core.state.snapshot import digest, encode_state
 from callboard.core.state.store_owners import find_changed_store_problem
-from callboard.core.state.versions import Policy
+from callboard.core.state.versions import Policy, Version
 from callboard.host import Host, MemoryStore
 from callboard.server.admin import service
 from callboard.server.admin.restore import RestoreRejectedError
@@ -322,3 +322,23 @@ async def test_await_restore_flag_is_ignored_with_existing_data(tmp_path: Path) 
         async with run_replica(evolve(settings, await_restore=True)) as replica:
             await until(lambda: not replica.state.is_new, "the state is loaded")
     assert not [each for each in logs if "--await-restore" in each["event"]]
+
+
+@pytest.mark.parametrize(
+    "backup",
+    [
+        ReplicatedState(epoch=2**64 - 1),
+        ReplicatedState(next_incarnation=2**64 - 1),
+        ReplicatedState(last_backup_ms=-1),
+        ReplicatedState(
+            namespaces={
+                "n": SidecarNamespace(Version(), {"h": SidecarMember(SidecarRecord("h", "", ("T",), 2**63), 1)})
+            }
+        ),
+    ],
+)
+async def test_backup_with_a_number_that_would_overflow_is_rejected(backup: ReplicatedState) -> None:
+    async with run_replica() as replica:
+        with pytest.raises(RestoreRejectedError, match="is not between 0 and"):
+            await replica.admin.restorer.restore(encode_state(backup), 0)
+        assert replica.state.is_new

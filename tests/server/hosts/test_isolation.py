@@ -1,4 +1,4 @@
-"""A host of one namespace cannot disturb other namespaces, or impersonate other hosts."""
+"""A host's messages are bounded, and cannot close the streams of other hosts or impersonate them."""
 
 from __future__ import annotations
 
@@ -16,8 +16,9 @@ from callboard.core.hosts import messages
 from callboard.core.hosts.host_events import SendRenewal
 from callboard.core.hosts.known_hosts import KnownHost
 from callboard.core.hosts.messages import HeldSpan, Renewal, RetainedActors, SlotRun, split_renewal
+from callboard.core.state.slot_records import slot_of
 from callboard.protos import convert
-from callboard.protos.generated import host_pb2
+from callboard.protos.generated import admin_pb2, host_pb2
 from callboard.server.hosts.driver import LeaderRunner
 from callboard.server.hosts.inbox import Inbox
 from callboard.server.hosts.limits import WINDOW_MESSAGES, WINDOW_S, parse_host_message
@@ -49,11 +50,13 @@ class Guest:
 
 
 @asynccontextmanager
-async def join(cluster: ActorTestCluster, namespace: str = "other", *, relayed: bool = True) -> AsyncIterator[Guest]:
-    replica = next(name for name, each in cluster.replicas.items() if each.leads() != relayed)
+async def join(
+    cluster: ActorTestCluster, namespace: str = "other", *, relayed: bool = True, name: str = "guest"
+) -> AsyncIterator[Guest]:
+    replica = next(key for key, each in cluster.replicas.items() if each.leads() != relayed)
     host = host_pb2.HostDescription(address="guest:1", actor_types=["Guest"], weight=1)
     hello = host_pb2.Hello(protocol_version=2, namespace=namespace, policy="exclusive", host=host, connection=1)
-    hello.name = hello.process = "guest"
+    hello.name = hello.process = name
     channel = cluster.network.transport("guest").dial(f"{replica}:50005", message_bytes=1 << 24)
     try:
         stream = channel.stream("/callboard.host.v1.Placement/Session")
@@ -110,6 +113,25 @@ async def test_host_cannot_report_for_another() -> None:
             assert get_runner(cluster, NAMESPACE).problems() == []
         await guest.renew(taken=convert.encode_held([HeldSpan("Cart", 0, 64, 1, 1)]))
         assert "slot 0 of Cart belongs to another host" in (await guest.read_error()).text
+
+
+@pytest.mark.virtual_time
+async def test_handoff_lists_a_turn_only_for_its_own_slot() -> None:
+    async with ActorTestCluster([Cart]) as cluster, join(cluster, relayed=False) as guest:
+        replica = cluster.replicas["replica-1"]
+        async with join(cluster, relayed=False, name="taker"):
+            namespace = replica.state.host_namespaces["other"]
+            lost = namespace.grants["Guest"].pending
+            actor_id = next(each for each in map(str, range(100)) if slot_of("Guest", each, 6) in lost)
+            await guest.renew(
+                version=namespace.version.wire,
+                retained=[{"actor_type": "Guest", "slot": slot, "actor_ids": [actor_id, f"x{slot}"]} for slot in lost],
+                load={"moved": [{"actor_type": "Guest", "actor_id": actor_id}]},
+            )
+            await cluster.advance(100)
+            reply = await cluster.processes["replica-1"].start(replica.admin.handoff(admin_pb2.HandoffRequest()))
+        assert len(reply.waiting) == len(lost)
+        assert [each.first for each in reply.waiting if each.givers[0].turns] == [slot_of("Guest", actor_id, 6)]
 
 
 @pytest.mark.slow

@@ -43,6 +43,9 @@ from callboard.util.futures import TimeLimit
 
 PART_BYTES = 32 * 1024
 """Chunk size for transferring state through the log."""
+NUMBER_MAX = 1 << 47
+"""The limit for a backup's counters and its time in milliseconds. No cluster reaches it, and they can grow from it."""
+PORT_MAX = 65535
 TO_AN_EMPTY_CLUSTER = (
     "To replace what this cluster holds: stop all replicas, move their data directories away, start all with "
     "--await-restore (on etcd also with a new --etcd-prefix), and restore again"
@@ -87,6 +90,7 @@ class Restorer:
         """
         try:
             backup = decode_state(content)
+            _check_numbers(backup)
         except ValueError as error:
             raise RestoreRejectedError(f"the backup cannot be read: {error}") from None
         level = self._group.state.feature_level
@@ -197,6 +201,16 @@ class Restorer:
                 return await self._epochs.wait()
         except TimeoutError:
             raise ProposalError("timed out after 10 s waiting for this replica to become the leader") from None
+
+
+def _check_numbers(backup: ReplicatedState) -> None:
+    """Raise ValueError for an implausible number that `apply` would adopt unchecked. Anyone can compute a checksum."""
+    numbers = [(name, getattr(backup, name), NUMBER_MAX) for name in ("epoch", "next_incarnation", "last_backup_ms")]
+    for namespace in backup.namespaces.values():
+        numbers += [("a sidecar's port", member.host.port, PORT_MAX) for member in namespace.members.values()]
+    for what, number, limit in numbers:
+        if not 0 <= number <= limit:
+            raise ValueError(f"{what} {number} is not between 0 and {limit}")
 
 
 def _compute_generation_after(backup: ReplicatedState, wall_ms: int) -> int:

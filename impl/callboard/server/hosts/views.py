@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import cache
 from typing import TYPE_CHECKING
 
 from callboard.core.hosts.leases import renew_every_ms
-from callboard.core.hosts.views import THE_LEADER, LeaseState, PendingHandoff
+from callboard.core.hosts.views import THE_LEADER, LeaseState, PendingHandoff, PreviousOwner
 from callboard.core.state.records import ReplicatedState
 from callboard.core.state.slot_records import NOBODY, HostMark, HostMember, HostNamespace, describe_fault, slot_of
-from callboard.protos.convert import build_description, to_message
+from callboard.protos.convert import build_description, fit_settings, to_message
 from callboard.protos.generated import admin_pb2, host_pb2
 
 if TYPE_CHECKING:
@@ -64,7 +65,7 @@ def build_namespace_status(
         waiting_slots=count_waiting_slots(namespace, () if leader is None else leader.without_fence()),
         unserved_types=list_unserved_types(namespace)[:UNSERVED_TYPES_MAX],
         tombstones=len(namespace.tombstones),
-        settings=to_message(host_pb2.Settings, namespace.settings),
+        settings=to_message(host_pb2.Settings, fit_settings(namespace.settings)),
         balance=namespace.balance.value,
         streams=0 if leader is None else leader.stream_count(),
     )
@@ -184,6 +185,22 @@ def explain_waits(
     Yields:
         Each slot range, with its wait time and the hosts blocking it.
     """
+
+    @cache
+    def group_turns(incarnation: int) -> dict[tuple[str, int], list[host_pb2.MovedTurn]]:
+        # A host may name one actor in every slot. Its turn must not be repeated for each of them.
+        by_slot = defaultdict(list)
+        for turn in turns(incarnation):
+            by_slot[turn.actor_type, slot_of(turn.actor_type, turn.actor_id, namespace.slot_bits)].append(turn)
+        return by_slot
+
+    def list_turns(item: PendingHandoff, giver: PreviousOwner) -> list[host_pb2.MovedTurn]:
+        if not giver.retained:
+            return []
+        by_slot, retained = group_turns(giver.incarnation), set(giver.retained)
+        keys = ((item.actor_type, slot) for slot in range(item.first, item.first + item.count))
+        return [turn for key in keys for turn in by_slot.get(key, ()) if turn.actor_id in retained]
+
     names = {member.incarnation: member.name for member in namespace.members.values()}
     for item in slots:
         yield admin_pb2.WaitingSlots(
@@ -202,11 +219,7 @@ def explain_waits(
                     is_leader=giver == THE_LEADER,
                     remaining_ms=giver.remaining_ms,
                     retained=giver.retained,
-                    turns=[
-                        turn
-                        for turn in (turns(giver.incarnation) if giver.retained else ())
-                        if turn.actor_type == item.actor_type and turn.actor_id in giver.retained
-                    ],
+                    turns=list_turns(item, giver),
                 )
                 for giver in item.givers
             ],
