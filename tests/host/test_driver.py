@@ -8,16 +8,30 @@ from collections import defaultdict
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from random import Random
+from typing import Any
 
 import pytest
+from attrs import evolve
 
 from callboard.core.hosts.host_events import MessageToLeader, SendRenewal, StopAdmitting
+from callboard.core.hosts.leader import STORE_TAKEOVERS_MAX
 from callboard.core.hosts.leader_events import SendWelcome
-from callboard.core.hosts.messages import NO_INCARNATION, Hello, Welcome
+from callboard.core.hosts.messages import NO_INCARNATION, RECORD_BYTES_MAX, Hello, Welcome
 from callboard.core.state.slot_records import HandoffSettings, HostRecord
 from callboard.core.state.versions import Policy
-from callboard.host import Host, HostRefusedError, MemoryStore, StoreOwnership, StoreUnavailableError, driver
+from callboard.host import (
+    BadCallError,
+    Host,
+    HostRefusedError,
+    MemoryStore,
+    OwnedKey,
+    StoreOwnership,
+    StoreUnavailableError,
+    driver,
+    owned,
+)
 from callboard.host.runtime.handoff import Handoff
+from callboard.host.stores.identity import StoreIdentity
 from callboard.protos import convert
 from callboard.protos.generated import admin_pb2, host_pb2
 from callboard.server.host_service import SERVICE
@@ -29,6 +43,7 @@ from callboard.testing.virtual_time import compute, get_virtual_loop
 from callboard.transport import OK, ServerCall, ServerLimits, Service, Status
 from tests.support.cart import Cart
 from tests.support.leaks import find_leaks
+from tests.support.store_owners import fail_over
 
 pytestmark = pytest.mark.virtual_time
 
@@ -268,3 +283,71 @@ async def test_cancelled_deregistration_stops_dialing(monkeypatch: pytest.Monkey
             async with asyncio.timeout(1):
                 await driver.deregister(hello, cluster=host._cluster, certificates=None, timeout_ms=10_000)
         assert await find_leaks() == []
+
+
+def list_reported_problems(cluster: ActorTestCluster) -> list[str]:
+    return cluster.replicas["replica-1"].epochs.leader_runners()[NAMESPACE].problems()
+
+
+@pytest.mark.parametrize("location", [5, "\ud800", "x" * RECORD_BYTES_MAX], ids=["type", "surrogate", "size"])
+async def test_faulty_load_report_does_not_stop_renewals(
+    location: Any, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    store = MemoryStore()
+    identity = StoreIdentity(store.store_id, location)
+    monkeypatch.setattr(store, "read_identity", lambda: asyncio.sleep(0, identity), raising=False)
+    async with ActorTestCluster([Cart], store=store) as cluster:
+        await cluster.advance(2 * TIMES.failure_timeout_ms)
+        assert cluster.hosts["host-1"]._membership.runner.connection.streams_ended == 0
+        assert cluster.settled()
+        (problem,) = list_reported_problems(cluster)
+        assert "its load report fails with" in problem
+        assert caplog.text.count("renewing the lease without a load report") == 1
+        identity = StoreIdentity(store.store_id, "")
+        await cluster.until(lambda: not list_reported_problems(cluster))
+
+
+async def test_problem_that_is_not_valid_unicode_is_reported() -> None:
+    class FileError(Exception):
+        def __repr__(self) -> str:
+            return "cannot read caf\udce9"
+
+    results = iter([["a"]])
+
+    def list_files() -> list[str]:
+        if keys := next(results, None):
+            return keys
+        raise FileError
+
+    @owned("File", keys=list_files, refresh_ms=1000)
+    async def follow(key: OwnedKey) -> None:
+        await key.wait_until_leaving()
+
+    async with ActorTestCluster([follow]) as cluster:
+        await cluster.advance(TIMES.failure_timeout_ms)
+        (problem,) = list_reported_problems(cluster)
+        assert r"cannot read caf\udce9" in problem
+
+
+@pytest.mark.parametrize("target", [("Cart", "a\ud800", "add"), ("\ud800", "a", "add"), ("Cart", "a", "\ud800")])
+async def test_call_that_no_message_could_name_is_rejected(target: tuple[str, str, str]) -> None:
+    async with ActorTestCluster([Cart]) as cluster:
+        for client in (cluster.client, cluster.hosts["host-1"].client):
+            with pytest.raises(BadCallError, match=r"\\ud800' is not valid Unicode"):
+                await client.call(*target, b"\x80")
+
+
+@pytest.mark.slow
+async def test_host_waits_while_the_leader_delays_joins(caplog: pytest.LogCaptureFixture) -> None:
+    async with ActorTestCluster([Cart]) as cluster:
+        for number in range(STORE_TAKEOVERS_MAX + 1):
+            found = await cluster.store.get_ownership(NAMESPACE)
+            marked = evolve(fail_over(found, number), lease_ms=120_000)
+            await cluster.store.set_ownership(NAMESPACE, marked, replaces=found.owner)
+            await cluster.advance(TIMES.lease_ms // 2)
+        await cluster.advance(TIMES.lease_ms)
+        assert not cluster.replicas["replica-1"].state.host_namespaces[NAMESPACE].members
+        assert f"delays joins while {STORE_TAKEOVERS_MAX} takeovers" in caplog.text
+        await cluster.add_host()  # a host that starts meanwhile waits too
+        assert len(cluster.hosts) == 2
+        assert await cluster.client.actor(Cart, "a").add() == 1

@@ -11,11 +11,9 @@ from typing import Any
 
 from google.protobuf.message import DecodeError
 
-from callboard.core.hosts.messages import ITEMS_MAX, RETAINED_BYTES_MAX
+from callboard.core.hosts.messages import ITEMS_MAX, RECORD_BYTES_MAX, RETAINED_BYTES_MAX
 from callboard.protos.generated import host_pb2
 
-RECORD_BYTES_MAX = 512 * 1024
-"""The limit for a hello or a load report, which replicas keep."""
 MESSAGE_BYTES_MAX = RETAINED_BYTES_MAX + 2 * RECORD_BYTES_MAX
 """Fits the retained actors of one slot, which cannot be split, and stays below a replica's limit after relaying."""
 TOTAL_ITEMS_MAX = RETAINED_BYTES_MAX // 8
