@@ -168,3 +168,13 @@ async def test_plaintext_beyond_loopback_requires_opt_in(plain: Group, host: str
     with pytest.raises(EngineStartError, match="without TLS"):
         transport.reject_open_plaintext(options)
     transport.reject_open_plaintext(evolve(options, allow_plaintext=True))
+
+
+@pytest.mark.parametrize("plaintext", ["a", "b"], ids=["accepts", "dials"])
+async def test_plaintext_replica_logs_that_its_peer_requires_tls(
+    secure: Group, plaintext: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    for name in "ab":
+        secure.tls = name != plaintext
+        await secure.start(name)
+    await eventually(lambda: "requires TLS, which this replica lacks" in caplog.text, "the replica names TLS")

@@ -42,6 +42,11 @@ REJECTED_BY_PEER = (
     "it closed the connection after the TLS handshake: it rejected this replica's certificate, or is not a "
     "callboard replica"
 )
+CLOSED_WITHOUT_TLS = (
+    "it closed the connection without a reply: it is stopping, or requires TLS, which this replica lacks"
+)
+TLS_HANDSHAKE = b"\x16\x03"
+"""The first bytes from a TLS client."""
 REASON_LENGTH_MAX = 500
 """Maximum length of a logged or sent reason, which may quote an untrusted hello."""
 ENTRY_OVERHEAD = 24
@@ -273,9 +278,7 @@ class RaftLinks:
                     await writer.drain()
                     hello = await self._read_hello(reader)
                 except (OSError, asyncio.IncompleteReadError):
-                    if self._certificates is None:
-                        raise
-                    raise PeerRejected(REJECTED_BY_PEER) from None
+                    raise PeerRejected(REJECTED_BY_PEER if self._certificates else CLOSED_WITHOUT_TLS) from None
                 if hello.replica_id != peer.replica_id:
                     raise PeerRejected(
                         f"{peer.host}:{peer.port} is replica {hello.replica_id!r}, not {peer.replica_id}"
@@ -334,8 +337,11 @@ class RaftLinks:
 
     async def _read_frame(self, reader: asyncio.StreamReader, limit: int, link: _Link | None = None) -> bytes:
         """Read one frame. Partial reads count as activity, because a whole frame may take longer than `silence_ms`."""
-        length, checksum = _FRAME.unpack(await reader.readexactly(_FRAME.size))
+        header = await reader.readexactly(_FRAME.size)
+        length, checksum = _FRAME.unpack(header)
         if length > limit:
+            if link is None and self._certificates is None and header.startswith(TLS_HANDSHAKE):
+                raise PeerRejected("the peer requires TLS, which this replica lacks")
             raise BadMessage(f"a frame of {length} bytes exceeds the limit of {limit}")
         pieces: list[bytes] = []
         while length:
