@@ -165,7 +165,7 @@ def test_each_documented_limit_names_its_tests() -> None:
 
 def test_each_invariant_names_its_check_and_its_seeded_bug() -> None:
     invariants = read_rows("spec/README.md", "invariant | check | seeded bug")
-    assert len(invariants) == 8
+    assert len(invariants) == 9
     for invariant, check, bugs in invariants:
         assert names_tests(check), invariant
         assert set() < set(CODE.findall(bugs)) <= BUGS.keys(), invariant
