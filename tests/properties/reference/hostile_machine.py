@@ -227,7 +227,8 @@ class HostileMachine(RuleBasedStateMachine):
         owners = namespace.tables[TYPE].owners if TYPE in namespace.tables else ()
         held = [slot for slot, owner in enumerate(owners) if owner == incarnation][:1]
         lost = [slot for slot, givers in pending.items() if incarnation in givers][:1]
-        actor_id = next(each for each in map(str, count()) if not lost or slot_of(TYPE, each, SLOT_BITS) in lost)
+        ids = (each for each in map(str, count()) if slot_of(TYPE, each, namespace.slot_bits) in lost)
+        actor_id = next(ids) if lost else "1"
         actor = {"actor_type": TYPE, "actor_id": actor_id}
         ones = [1] * len(held)
         spans = {"actor_types": [TYPE], "types": [0] * len(held), "first": held, "count": ones}
