@@ -30,6 +30,7 @@ from callboard.host import Host
 from harness.cluster.processes import REPOSITORY, Cluster
 from harness.tools.docs import NAME, build_navigation, copy_pages, extract_blocks, make
 from harness.tools.public_api import LIST, public_names
+from tests.examples.loading import load_example
 from tests.support.browser import PHONE, find_readability_problems, open_page
 
 GUIDE = REPOSITORY / "spec" / "guide"
@@ -138,6 +139,8 @@ def test_python_examples_run(
     blocks = extract_blocks(page)
     if page.name == "testing.md":
         blocks.insert(0, extract_blocks(GUIDE / "web.md")[0])
+    if page.name == "subscriptions.md":
+        load_example("game/live.py")
     for text in blocks:
         code = re.sub(r"127\.0\.0\.1:73\d\d", "127.0.0.1:0", text.replace("127.0.0.1:50005", server))
         named = NAME.match(text)

@@ -281,7 +281,7 @@ async def test_the_page_survives_a_reload_a_killed_worker_and_a_deploy(tmp_path:
     async with (
         Cluster(1) as cluster,
         serve_example("chat", cluster.addresses[0], tmp_path) as server,
-        Router(cluster=cluster.addresses[0], namespace="chat") as router,
+        Router(cluster=cluster.addresses[0]) as router,
         open_page(server.url, requests_may_fail=True, **PHONE) as page,
     ):
         answers = page.locator(".answer")

@@ -7,12 +7,14 @@ from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any, cast
+from unittest.mock import AsyncMock
 
+import msgspec
 import pytest
 from playwright.async_api import Page, expect
 from websockets import ConnectionClosed, connect
 
-from callboard.host import Actor, ActorFailedError, CallError, Router, method
+from callboard.host import Actor, ActorFailedError, ActorQuery, CallError, Router, method
 from callboard.testing import ActorTestCluster
 from harness.cluster.processes import DEADLINE_S, Cluster
 from tests.examples.loading import load_example
@@ -29,6 +31,8 @@ RECORD_SOCKETS = """
 window.sockets = [];
 window.WebSocket = class extends WebSocket { constructor(url) { super(url); sockets.push(this); } };
 """
+FREEZE_SOCKETS = "sockets.forEach((socket) => (socket.onmessage = null))"
+"""As if their worker had frozen."""
 
 
 async def read_record(cluster: ActorTestCluster, player: str) -> tuple[int, int, int]:
@@ -133,6 +137,51 @@ async def test_an_illegal_move_is_rejected(player: str, number: int, cell: int) 
         assert live.is_final(caught.value)
 
 
+async def test_visiting_an_unknown_game_stores_nothing() -> None:
+    async with ActorTestCluster(ACTORS) as cluster:
+        game: Any = cluster.client.actor(example.Game, "7")
+        for call in (anext(game.follow("eve")), game.move("eve", -1, 0)):
+            with pytest.raises(CallError):
+                await cluster.run(call)
+        await cluster.advance(3_600_000)
+        assert not await cluster.store.list_actors(ActorQuery("default", "Game"))
+
+
+async def test_the_lobby_names_few_players_and_ignores_a_repeated_command() -> None:
+    async with ActorTestCluster(ACTORS) as cluster, asyncio.TaskGroup() as tasks:
+        lobby: Any = cluster.client.actor(example.Lobby, "main")
+        views: list[Any] = []
+
+        async def read(player: str) -> None:
+            async for view in lobby.follow(player):
+                views.append(view)  # noqa: PERF401
+
+        readers = [tasks.create_task(read(str(number))) for number in range(example.NAMES_MAX + 3)]
+        await cluster.advance(100)
+        await lobby.play("0")
+        await cluster.advance(100)
+        assert (len(views[-1].present), views[-1].more, views[-1].waiting) == (example.NAMES_MAX, 3, "0")
+        views.clear()
+        await lobby.play("0")
+        await cluster.advance(100)
+        assert not views
+        for reader in readers:
+            reader.cancel()
+
+
+async def test_relay_sends_any_result_as_json() -> None:
+    class Score(msgspec.Struct):
+        points: int
+
+    async def subscribe() -> AsyncGenerator[object, None]:
+        yield [Score(1), example.Move(number=2, cell=3), b"\x80", Path("a")]
+
+    socket = AsyncMock(receive=asyncio.Event().wait)
+    await live.relay(socket, subscribe)
+    socket.send_text.assert_awaited_once_with('[{"points":1},{"number":2,"cell":3},"gA==","a"]')
+    socket.close.assert_awaited_once_with(1000)
+
+
 async def test_resubscribing_outlasts_a_nested_timeout_but_not_an_exception() -> None:
     class Flaky(Actor):
         attempts = 0
@@ -189,7 +238,7 @@ async def test_two_players_finish_a_game_through_a_reload_a_crash_and_a_deploy(t
     async with (
         Cluster(1) as cluster,
         serve_example("game", cluster.addresses[0], tmp_path) as server,
-        Router(cluster=cluster.addresses[0], namespace="game") as router,
+        Router(cluster=cluster.addresses[0]) as router,
         open_page(server.url, requests_may_fail=True, **PHONE) as ann,
     ):
         bob = await ann.context.new_page()
@@ -200,10 +249,11 @@ async def test_two_players_finish_a_game_through_a_reload_a_crash_and_a_deploy(t
         await expect_text("Connected: ann, bob", ann, bob)
         await ann.get_by_role("button", name="Play").click()
         await expect_text("ann (wants a game)", bob)
+        await bob.evaluate(FREEZE_SOCKETS)
         await bob.get_by_role("button", name="Play").click()
 
         await expect_text("Waiting for ann", bob)
-        await bob.evaluate("sockets.forEach((socket) => (socket.onmessage = null))")  # as if their worker froze
+        await bob.evaluate(FREEZE_SOCKETS)
         await click_cell(ann, 0)
         await expect_text("Your move", bob)
         await bob.reload()

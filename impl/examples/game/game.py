@@ -23,6 +23,8 @@ CLOCK_S = 120
 """Each player's time for all moves."""
 AWAY_S = 20
 """A player who stays away for this long forfeits."""
+NAMES_MAX = 20
+"""How many players the lobby names. Each arrival sends everyone a view, which therefore must stay small."""
 LINES = ({0, 1, 2}, {3, 4, 5}, {6, 7, 8}, {0, 3, 6}, {1, 4, 7}, {2, 5, 8}, {0, 4, 8}, {2, 4, 6})
 
 
@@ -99,8 +101,13 @@ class Game(Watched):
     async def on_activate(self) -> None:
         """Continue a running game."""
         await super().on_activate()
-        for seat in self.board.seats if self.board.ending is None else ():
-            seat.away_s = 0  # everyone has lost their subscription, and needs time to return
+        if self.board.seats and self.board.ending is None:
+            self.start_clock()
+
+    def start_clock(self) -> None:
+        """Tick once a second."""
+        for seat in self.board.seats:
+            seat.away_s = 0  # nobody has a subscription yet, and everyone needs time to connect
         self.context.start_timer("tick", self.tick, due_ms=1000, period_ms=1000)
 
     async def on_reminder(self, name: str, payload: bytes) -> None:
@@ -110,6 +117,7 @@ class Game(Watched):
     async def start(self, players: list[str]) -> None:
         """Seat the players."""
         self.board.seats = [Seat(player) for player in players]
+        self.start_clock()
         await self.context.remind("activate", period_ms=60_000, due_ms=60_000)
         self.readers.wake()
 
@@ -117,9 +125,11 @@ class Game(Watched):
     async def move(self, player: str, number: int, cell: int) -> None:
         """Play the move with this number, counted from 0. If the game is past it, as for a retry, do nothing."""
         board = self.board
+        if not board.seats:  # returning would store the game
+            raise ValueError(f"game {self.context.actor_id} has not started")
         if number < len(board.moves) or board.ending is not None:
             return
-        if number > len(board.moves) or not board.seats or player != board.seats[number % 2].player:
+        if number > len(board.moves) or player != board.seats[number % 2].player:
             raise ValueError(f"it is not the turn of {player!r} to play move {number}")
         if cell not in range(9) or cell in board.moves:
             raise ValueError(f"cell {cell} is not free")
@@ -133,7 +143,7 @@ class Game(Watched):
     async def tick(self) -> None:
         """Count a second on the clock, and for each player who is away."""
         board = self.board
-        if not board.seats or board.ending is not None:
+        if board.ending is not None:
             return
         for seat in board.seats:
             seat.away_s = 0 if seat.player in self.readers.present else seat.away_s + 1
@@ -159,6 +169,10 @@ class Game(Watched):
     async def follow(self, player: str) -> AsyncGenerator[GameView, None]:
         """Stream the game. The player is present for as long as this runs."""
         with self.readers.join(player) as wait_for_change:
+            # A result would store the game, whatever number a visitor has typed. The lobby's message may still be on
+            # its way, so wait for it. If none comes, the first result times out.
+            while not self.board.seats:
+                await wait_for_change()
             while True:
                 yield GameView(self.board, self.readers.present)
                 await wait_for_change()
@@ -178,6 +192,7 @@ class LobbyView:
     """What one player sees of the lobby."""
 
     present: list[str]
+    more: int  # how many further players are present
     waiting: str | None
     game: int | None
 
@@ -192,9 +207,9 @@ class Lobby(Watched):
     async def play(self, player: str) -> None:
         """Start a game with the player who is waiting, or wait instead. A retry finds the player seated or waiting."""
         tables, other = self.tables, self.tables.waiting
-        if player in tables.games:
+        if player in tables.games or player == other:
             return
-        if other is None or other == player or other not in self.readers.present:
+        if other is None or other not in self.readers.present:
             tables.waiting = player
         else:
             tables.waiting = None
@@ -214,14 +229,16 @@ class Lobby(Watched):
         """Stream the lobby."""
         with self.readers.join(player) as wait_for_change:
             while True:
-                yield LobbyView(self.readers.present, self.tables.waiting, self.tables.games.get(player))
+                names = self.readers.present[:NAMES_MAX]
+                more = len(self.readers.present) - len(names)
+                yield LobbyView(names, more, self.tables.waiting, self.tables.games.get(player))
                 await wait_for_change()
 
 
 @asynccontextmanager
 async def lifespan(app: FastAPI) -> AsyncGenerator[None, None]:
     """Run a host in each worker, so that the workers share the actors."""
-    async with Host(namespace="game", actors=[Lobby, Game, Player]) as host:
+    async with Host(actors=[Lobby, Game, Player]) as host:
         app.state.client = host.client
         yield
 

@@ -10,6 +10,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
 from contextlib import aclosing, contextmanager, suppress
 from typing import TypeVar
 
+import msgspec
 from fastapi import WebSocket, WebSocketDisconnect, status
 from fastapi.encoders import jsonable_encoder
 
@@ -34,11 +35,14 @@ class Readers:
 
     def __init__(self) -> None:
         self._users: dict[asyncio.Event, str] = {}
+        self._present: list[str] | None = None
 
     @property
     def present(self) -> list[str]:
-        """The users who have at least one subscription, sorted."""
-        return sorted(set(self._users.values()))
+        """The users who have at least one subscription, sorted. Do not modify the list."""
+        if self._present is None:  # every subscription asks after each arrival, so sort only once
+            self._present = sorted(set(self._users.values()))
+        return self._present
 
     def wake(self) -> None:
         """Tell every subscription that something has changed."""
@@ -56,10 +60,12 @@ class Readers:
 
         self.wake()
         self._users[changed] = user
+        self._present = None
         try:
             yield wait
         finally:  # the reader has left, so this may change only memory
             del self._users[changed]
+            self._present = None
             self.wake()
 
 
@@ -96,9 +102,12 @@ async def relay(
     A command may not have run until a result confirms it, so a client repeats such commands when it reconnects. The
     exception is close code 1008, which means that a command or the subscription would fail again.
 
+    It carries only text messages, and does not check the `Origin` header. If you authenticate users by cookie, check
+    that header first, or any web page could open a socket as its visitor.
+
     Args:
         socket: A socket that has not been accepted yet.
-        subscribe: Starts the subscription, whose results are sent as JSON.
+        subscribe: Starts the subscription, whose results are sent as JSON, with bytes in Base64.
         handle: Runs a command of the client, and must be idempotent. It raises if the text is invalid.
     """
 
@@ -115,7 +124,7 @@ async def relay(
         async with asyncio.TaskGroup() as tasks, aclosing(resubscribe(subscribe)) as items:
             receiving = tasks.create_task(receive())
             async for item in items:
-                await socket.send_json(jsonable_encoder(item))
+                await socket.send_text(msgspec.json.encode(item, enc_hook=jsonable_encoder).decode())
             receiving.cancel()
     except* WebSocketDisconnect:
         pass
