@@ -1,4 +1,4 @@
-"""A host that runs on both 1.0.0 and this checkout. Arguments: name, replica addresses, DSN or SQLite file."""
+"""A host that runs on each release. Arguments: name, replica addresses, DSN or SQLite file."""
 
 from __future__ import annotations
 
