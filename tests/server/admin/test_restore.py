@@ -16,6 +16,7 @@ from structlog.testing import capture_logs
 from callboard.cli.main import main
 from callboard.consensus.interface import EngineStartError, NotApplied
 from callboard.core.state.commands import (
+    AwaitState,
     BeginRestore,
     CommitBatch,
     CommitHostBatch,
@@ -24,9 +25,17 @@ from callboard.core.state.commands import (
     CreateNamespace,
     TakeStore,
 )
-from callboard.core.state.records import ReplicatedState
+from callboard.core.state.records import ReplicatedState, Successor
 from callboard.core.state.sidecar_records import SidecarMember, SidecarNamespace, SidecarRecord
-from callboard.core.state.slot_records import Balance, HostMark, HostRecord, StoreOwnership
+from callboard.core.state.slot_records import (
+    Balance,
+    HighWaterMark,
+    HostMark,
+    HostNamespace,
+    HostRecord,
+    OwnedStore,
+    StoreOwnership,
+)
 from callboard.core.state.snapshot import digest, encode_state
 from callboard.core.state.store_owners import find_changed_store_problem
 from callboard.core.state.versions import Policy, Version
@@ -324,12 +333,29 @@ async def test_await_restore_flag_is_ignored_with_existing_data(tmp_path: Path) 
     assert not [each for each in logs if "--await-restore" in each["event"]]
 
 
+SUCCESSOR = Successor("next", ("127.0.0.1:1",))
+
+
+@pytest.mark.parametrize("index", ["9" * 30, "x"])
+async def test_successor_imports_only_claims_that_earlier_releases_can_decode(index: str) -> None:
+    store = OwnedStore("db", StoreOwnership(), oldest_claim=(1, index))
+    namespace = HostNamespace(Policy.EXCLUSIVE, Version(), stores=(store,))
+    backup = ReplicatedState(host_namespaces={"n": namespace}, successor=SUCCESSOR)
+    async with run_replica() as replica:
+        assert replica.leader_epoch is not None
+        await replica.leader_epoch.proposer.propose(AwaitState(SUCCESSOR.group))
+        await replica.admin.restorer.restore(encode_state(backup), 0, SUCCESSOR.group)
+        assert replica.state.host_namespaces["n"].stores[0].oldest_claim == (1, 2**64 - 1)
+
+
 @pytest.mark.parametrize(
     "backup",
     [
         ReplicatedState(epoch=2**64 - 1),
         ReplicatedState(next_incarnation=2**64 - 1),
         ReplicatedState(last_backup_ms=-1),
+        ReplicatedState(deleted_floor=HighWaterMark(fence=2**64 - 1), successor=SUCCESSOR),
+        ReplicatedState(deleted_floor=HighWaterMark(Version(0, 2**32 - 1)), successor=SUCCESSOR),
         ReplicatedState(
             namespaces={
                 "n": SidecarNamespace(Version(), {"h": SidecarMember(SidecarRecord("h", "", ("T",), 2**63), 1)})

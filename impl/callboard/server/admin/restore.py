@@ -25,10 +25,12 @@ from callboard.core.state.commands import (
     TakeState,
 )
 from callboard.core.state.records import CommandResult, ReplicatedState
-from callboard.core.state.slot_records import HostNamespace
-from callboard.core.state.snapshot import decode_state, digest
+from callboard.core.state.slot_records import HighWaterMark, HostNamespace
+from callboard.core.state.snapshot import decode_state, digest, encode_state
+from callboard.core.state.store_owners import ENCODED_INTEGER_MAX
 from callboard.core.state.versions import (
     COUNTER_BITS,
+    MAX_COUNTER,
     Policy,
     generation_at,
     generation_remaining_ms,
@@ -105,7 +107,7 @@ class Restorer:
             restored_before=self._group.state.restored_from == source and not self._group.state.restoring,
         )
         if backup.successor is not None and backup.successor.group == self._group.state.awaiting:
-            return await self._take_over_state(source, content, found)
+            return await self._take_over_state(source, _prepare_import(backup, content), found)
         if successor and self._group.state.restored_from != source:
             found_here = "is waiting under a different successor name" if self._group.state.awaiting else "is in use"
             text = f"this group is not the retired group's successor: it {found_here}"
@@ -208,9 +210,34 @@ def _check_numbers(backup: ReplicatedState) -> None:
     numbers = [(name, getattr(backup, name), NUMBER_MAX) for name in ("epoch", "next_incarnation", "last_backup_ms")]
     for namespace in backup.namespaces.values():
         numbers += [("a sidecar's port", member.host.port, PORT_MAX) for member in namespace.members.values()]
+    if backup.successor is not None:  # a successor continues these, whereas a restore starts a new generation
+        marks = [backup.deleted_floor, *backup.deleted.values()]
+        marks += [HighWaterMark(each.version, each.fence) for each in backup.host_namespaces.values()]
+        marks += [HighWaterMark(each.version) for each in backup.namespaces.values()]
+        for mark in marks:
+            numbers.append(("a fencing token", mark.fence, ENCODED_INTEGER_MAX - NUMBER_MAX))
+            numbers.append(("a version's counter", mark.version.counter, MAX_COUNTER // 2))
     for what, number, limit in numbers:
         if not 0 <= number <= limit:
             raise ValueError(f"{what} {number} is not between 0 and {limit}")
+
+
+def _prepare_import(backup: ReplicatedState, content: bytes) -> bytes:
+    """Return the content for `TakeState`, with each claim's index as an integer.
+
+    Earlier releases cannot decode a string there, so their replicas would reject a state that this one imports. Capping
+    is safe here, unlike in `apply`: the successor's log begins with this state, so all of its replicas agree.
+    """
+    namespaces = {}
+    for name, namespace in backup.host_namespaces.items():
+        stores = tuple(
+            evolve(each, oldest_claim=(each.oldest_claim[0], ENCODED_INTEGER_MAX))
+            if isinstance(each.oldest_claim[1], str)
+            else each
+            for each in namespace.stores
+        )
+        namespaces[name] = evolve(namespace, stores=stores)
+    return content if namespaces == backup.host_namespaces else encode_state(evolve(backup, host_namespaces=namespaces))
 
 
 def _compute_generation_after(backup: ReplicatedState, wall_ms: int) -> int:
