@@ -141,7 +141,7 @@ async def test_visiting_an_unknown_game_stores_nothing() -> None:
     async with ActorTestCluster(ACTORS) as cluster:
         game: Any = cluster.client.actor(example.Game, "7")
         for call in (anext(game.follow("eve")), game.move("eve", -1, 0)):
-            with pytest.raises(CallError):
+            with pytest.raises(ActorFailedError, match="game 7 has not started"):
                 await cluster.run(call)
         await cluster.advance(3_600_000)
         assert not await cluster.store.list_actors(ActorQuery("default", "Game"))
@@ -174,11 +174,11 @@ async def test_relay_sends_any_result_as_json() -> None:
         points: int
 
     async def subscribe() -> AsyncGenerator[object, None]:
-        yield [Score(1), example.Move(number=2, cell=3), b"\x80", Path("a")]
+        yield [Score(1), example.Move(number=2, cell=3), b"\x80", Path("a"), {True: None}]
 
     socket = AsyncMock(receive=asyncio.Event().wait)
     await live.relay(socket, subscribe)
-    socket.send_text.assert_awaited_once_with('[{"points":1},{"number":2,"cell":3},"gA==","a"]')
+    socket.send_json.assert_awaited_once_with([{"points": 1}, {"number": 2, "cell": 3}, "gA==", "a", {True: None}])
     socket.close.assert_awaited_once_with(1000)
 
 

@@ -6,8 +6,9 @@
 Then open http://127.0.0.1:8000/ in two windows. spec/guide/subscriptions.md explains the design.
 """
 
+import asyncio
 from collections.abc import AsyncGenerator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Annotated, Literal
@@ -23,6 +24,8 @@ CLOCK_S = 120
 """Each player's time for all moves."""
 AWAY_S = 20
 """A player who stays away for this long forfeits."""
+START_S = 3
+"""How long a reader waits for a game to start."""
 NAMES_MAX = 20
 """How many players the lobby names. Each arrival sends everyone a view, which therefore must stay small."""
 LINES = ({0, 1, 2}, {3, 4, 5}, {6, 7, 8}, {0, 3, 6}, {1, 4, 7}, {2, 5, 8}, {0, 4, 8}, {2, 4, 6})
@@ -125,8 +128,7 @@ class Game(Watched):
     async def move(self, player: str, number: int, cell: int) -> None:
         """Play the move with this number, counted from 0. If the game is past it, as for a retry, do nothing."""
         board = self.board
-        if not board.seats:  # returning would store the game
-            raise ValueError(f"game {self.context.actor_id} has not started")
+        self.check_started()
         if number < len(board.moves) or board.ending is not None:
             return
         if number > len(board.moves) or player != board.seats[number % 2].player:
@@ -139,6 +141,11 @@ class Game(Watched):
         elif len(board.moves) == 9:
             await self.finish(None, "the board is full")
         self.readers.wake()
+
+    def check_started(self) -> None:
+        """Raise ValueError for an unknown game. Any result would store it, whatever number a visitor has typed."""
+        if not self.board.seats:
+            raise ValueError(f"game {self.context.actor_id} has not started")
 
     async def tick(self) -> None:
         """Count a second on the clock, and for each player who is away."""
@@ -169,10 +176,11 @@ class Game(Watched):
     async def follow(self, player: str) -> AsyncGenerator[GameView, None]:
         """Stream the game. The player is present for as long as this runs."""
         with self.readers.join(player) as wait_for_change:
-            # A result would store the game, whatever number a visitor has typed. The lobby's message may still be on
-            # its way, so wait for it. If none comes, the first result times out.
-            while not self.board.seats:
-                await wait_for_change()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(START_S):  # the lobby's message may still be on its way
+                    while not self.board.seats:
+                        await wait_for_change()
+            self.check_started()
             while True:
                 yield GameView(self.board, self.readers.present)
                 await wait_for_change()

@@ -124,7 +124,7 @@ async def relay(
         async with asyncio.TaskGroup() as tasks, aclosing(resubscribe(subscribe)) as items:
             receiving = tasks.create_task(receive())
             async for item in items:
-                await socket.send_text(msgspec.json.encode(item, enc_hook=jsonable_encoder).decode())
+                await socket.send_json(msgspec.to_builtins(item, enc_hook=jsonable_encoder))
             receiving.cancel()
     except* WebSocketDisconnect:
         pass
