@@ -422,6 +422,7 @@ CONTROLS = (
             on("network", "partition", "h1,c1", 12, 12, style="black_hole"),
         ),
         "A clock that runs at two fifths of its rate, far beyond the bound, lets a cut-off host serve after its lease",
-        expect=("single_activation",),
+        # The overlap lasts about a second. Calls can miss it, but a key's function runs all the time.
+        expect=("single_activation", "single_key_owner"),
     ),
 )
