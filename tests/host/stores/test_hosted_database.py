@@ -24,6 +24,7 @@ from callboard.host import (
     StoreOwnership,
     StoreUnavailableError,
 )
+from callboard.host.stores import postgres_schema
 from harness.cluster.postgres import PgBouncer, PostgresServer
 from harness.cluster.processes import wait_until
 from tests.host.stores.databases import make_context, open_store
@@ -73,6 +74,7 @@ async def run_sql(dsn: str, statements: str) -> Any:
 async def write_in_every_way(dsn: str) -> None:
     async with open_store(dsn) as store:
         await store.set_ownership("shop", OURS, replaces="")
+        await store.save_class("shop", "Cart", b"record", replaces=None)
         await store.load(KEY, 1)
         await store.commit(Commit(KEY, b"v", expected_version=0, fence=1))
         await store.save_reminder(Reminder(KEY, "r", 1, None, b"", "token"), fence=1)
@@ -150,6 +152,21 @@ async def test_restricted_role_cannot_install_functions(dsn: str) -> None:
         await write_in_every_way(as_role(dsn, "app"))
 
 
+@pytest.mark.parametrize(
+    ("revision", "lacking"),
+    [(3, "callboard_class, callboard_entry"), (5, "callboard_class"), (postgres_schema.REVISION, "callboard_class")],
+)
+async def test_added_tables_get_the_privileges_of_the_store(dsn: str, revision: int, lacking: str) -> None:
+    async with open_store(as_role(dsn, "migrator")):
+        await run_sql(dsn, f"{GRANT} DROP TABLE {lacking}; COMMENT ON TABLE callboard_store IS 'revision {revision}'")
+    await run_sql(dsn, "ALTER DEFAULT PRIVILEGES GRANT ALL ON TABLES TO anon")
+    async with open_store(dsn):  # a superuser migrates
+        await write_in_every_way(as_role(dsn, "app"))
+    tables = "pg_tables WHERE tablename LIKE 'callboard%'"
+    assert await run_sql(dsn, f"SELECT array_agg(DISTINCT tableowner) FROM {tables}") == ["migrator"]  # noqa: S608
+    assert not await run_sql(dsn, f"SELECT bool_or(has_table_privilege('anon', tablename, 'SELECT')) FROM {tables}")  # noqa: S608
+
+
 async def test_existing_grants_are_kept_and_reported(dsn: str, caplog: pytest.LogCaptureFixture) -> None:
     owner = as_role(dsn, "migrator")
     await write_in_every_way(owner)
@@ -217,7 +234,7 @@ async def test_commits_are_synchronous(
             "CREATE TABLE commits (level TEXT); CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN\n"
             "INSERT INTO commits VALUES (current_setting('synchronous_commit'));\nRETURN NULL;\nEND $$",
         )
-    for table in ("actor", "floor", "reminder"):
+    for table in ("actor", "class", "floor", "reminder"):
         trigger = f"AFTER INSERT OR UPDATE ON callboard_{table} INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION note()"
         await run_sql(dsn, f"CREATE CONSTRAINT TRIGGER note {trigger}")
     with ExitStack() as stack:

@@ -1,0 +1,38 @@
+"""Reads the stored states of one actor type, from any `StateStore`."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+
+from callboard.host.stores.base import ActorKey, ActorQuery, StateStore, Stored
+
+PAGE_SIZE = 32
+"""How many states a scan loads together, and so holds in memory."""
+
+
+async def scan_states(
+    store: StateStore, namespace: str, actor_type: str, *, after: str = ""
+) -> AsyncIterator[tuple[str, Stored]]:
+    """Iterate over the actors that have state, by ascending id, without activating or fencing any.
+
+    Each state was committed, but the scan is not a snapshot: it may miss an actor that is created meanwhile.
+
+    Args:
+        store: An open store.
+        namespace: The namespace to search.
+        actor_type: The actor type name.
+        after: Begin after this id.
+
+    Yields:
+        An actor's id and its state, whose value is not None.
+
+    Raises:
+        StoreError: The store operation failed.
+    """
+    while ids := await store.list_actors(ActorQuery(namespace, actor_type, after, PAGE_SIZE)):
+        states = await asyncio.gather(*(store.load(ActorKey(namespace, actor_type, each), 0) for each in ids))
+        for actor_id, stored in zip(ids, states, strict=True):
+            if stored.value is not None:  # otherwise it was deleted since the listing
+                yield actor_id, stored
+        after = ids[-1]
