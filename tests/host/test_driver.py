@@ -248,7 +248,7 @@ async def test_internal_error_is_not_attributed_to_replica(monkeypatch: pytest.M
     def faulty(*_: object) -> None:
         raise ValueError("its own")
 
-    monkeypatch.setattr("callboard.host.driver.HostRunner._take_ownership", faulty)
+    monkeypatch.setattr("callboard.host.stores.ownership.StoreClaim.take", faulty)
     welcome = convert.encode_server_message(SendWelcome(1, Welcome(7, 1, Policy.EXCLUSIVE, 4, TIMES)), "r1")
     async with open_scripted_host(lambda _hello: [welcome], MemoryStore()) as host, asyncio.timeout(60):
         with pytest.raises(HostRefusedError, match=r"internal error in callboard: ValueError\('its own'\)"):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TypeVar
 
-from callboard.core.hosts.leader import TAKEOVER_AFTER_MS, LeaderProtocol
+from callboard.core.hosts.leader import LeaderProtocol
 from callboard.core.hosts.leader_events import (
     CloseStream,
     DeregistrationReceived,
@@ -36,6 +36,7 @@ from callboard.core.hosts.messages import (
     TableRequest,
     Tick,
 )
+from callboard.core.hosts.streams import TAKEOVER_AFTER_MS
 from callboard.core.state.commands import Command, CommitHostBatch, CreateHostNamespace, Removal, StartEpoch
 from callboard.core.state.records import CommandResult
 from callboard.core.state.slot_records import HandoffSettings, HostNamespace, HostRecord

@@ -4,32 +4,39 @@
 (* the fencing tokens of its original, so it passes every check in           *)
 (* StoreOwners and FencedCommits.                                            *)
 (*                                                                           *)
-(* The log admits only hosts whose store has the namespace's id. That        *)
-(* protects acknowledged writes only if an operator changes the id of the    *)
-(* copy that the cluster must not use, before any host reaches it. Running   *)
-(* hosts never compare the id again.                                         *)
+(* A host joins only if its store has the namespace's id, is the one that    *)
+(* the running hosts use, and has not fallen behind. For the last check,     *)
+(* hosts advance a counter in the store after they write, and the log        *)
+(* records it. A crash can come between a write and that record. Only a      *)
+(* changed id then rejects a copy that was made just before the write.       *)
 (*                                                                           *)
 (* Not modelled: leases and tokens, which let only one host write at a time, *)
-(* and the leader's report of two copies, which changes no state.            *)
+(* and database failovers, which reset the recorded counter.                 *)
 (*                                                                           *)
-(* In the code: core/state/store_owners.py, cli/store.py.                    *)
+(* In the code: core/state/store_owners.py, core/hosts/store_copies.py and   *)
+(* host/stores/identity.py.                                                  *)
 EXTENDS Naturals
 
 CONSTANTS
   Hosts,
   Writes,     \* how many writes the hosts may acknowledge
   ChangesId,  \* whether the operator runs `callboard store change-id`
+  Crashes,    \* whether a host may stop before its writes are recorded
   Redirects   \* whether the address of a running host may begin to lead to the other store
 
 VARIABLES
   \* @owner: host
   uses,       \* host: its store, or None while it is stopped
+  wrote,      \* host: whether it has written since it last advanced the counter
+  \* @owner: log
+  recorded,   \* the highest counter that a host has reported
   \* @owner: network
   acked,      \* the number of writes that callers have seen acknowledged
   id,         \* store: its id, or None while it does not exist
-  data        \* store: the writes that it holds
+  data,       \* store: the writes that it holds
+  progress    \* store: its counter
 
-vars == <<uses, acked, id, data>>
+vars == <<uses, wrote, recorded, acked, id, data, progress>>
 
 None == "none"
 Stores == {"original", "copy"}
@@ -38,9 +45,12 @@ UnwantedId == IF ChangesId THEN "changed" ELSE NamespaceId
 
 Init ==
     /\ uses = [h \in Hosts |-> None]
+    /\ wrote = [h \in Hosts |-> FALSE]
+    /\ recorded = 0
     /\ acked = 0
     /\ id = [s \in Stores |-> IF s = "original" THEN NamespaceId ELSE None]
     /\ data = [s \in Stores |-> {}]
+    /\ progress = [s \in Stores |-> 0]
 
 -----------------------------------------------------------------------------
 \* A host starts with either address.
@@ -48,27 +58,47 @@ Init ==
 Join(h, s) ==
     /\ uses[h] = None
     /\ id[s] = NamespaceId
+    /\ \A other \in Hosts : uses[other] \in {None, s}
+    /\ progress[s] >= recorded
     /\ uses' = [uses EXCEPT ![h] = s]
-    /\ UNCHANGED <<acked, id, data>>
+    /\ UNCHANGED <<wrote, recorded, acked, id, data, progress>>
 
 \* @actor: host h
 Stop(h) ==
     /\ uses[h] # None
+    /\ Crashes \/ (~wrote[h] /\ recorded >= progress[uses[h]])
     /\ uses' = [uses EXCEPT ![h] = None]
-    /\ UNCHANGED <<acked, id, data>>
+    /\ wrote' = [wrote EXCEPT ![h] = FALSE]
+    /\ UNCHANGED <<recorded, acked, id, data, progress>>
 
 \* @actor: host h
 Write(h) ==
     /\ uses[h] # None /\ acked < Writes
     /\ acked' = acked + 1
     /\ data' = [data EXCEPT ![uses[h]] = @ \cup {acked + 1}]
-    /\ UNCHANGED <<uses, id>>
+    /\ wrote' = [wrote EXCEPT ![h] = TRUE]
+    /\ UNCHANGED <<uses, recorded, id, progress>>
+
+\* @actor: host h
+Advance(h) ==
+    /\ wrote[h]
+    /\ wrote' = [wrote EXCEPT ![h] = FALSE]
+    /\ progress' = [progress EXCEPT ![uses[h]] = @ + 1]
+    /\ UNCHANGED <<uses, recorded, acked, id, data>>
+
+\* The log records the counter in a report of host h.
+\* @actor: log
+Record(h) ==
+    /\ uses[h] # None /\ progress[uses[h]] > recorded
+    /\ recorded' = progress[uses[h]]
+    /\ UNCHANGED <<uses, wrote, acked, id, data, progress>>
 
 Copies(unwanted) ==
     /\ id["copy"] = None
     /\ id' = [s \in Stores |-> IF s = unwanted THEN UnwantedId ELSE NamespaceId]
     /\ data' = [data EXCEPT !["copy"] = data["original"]]
-    /\ UNCHANGED <<uses, acked>>
+    /\ progress' = [progress EXCEPT !["copy"] = progress["original"]]
+    /\ UNCHANGED <<uses, wrote, recorded, acked>>
 
 \* An operator makes a test copy while hosts run.
 \* @actor: environment
@@ -85,10 +115,10 @@ Move ==
 Redirect(h, s) ==
     /\ Redirects /\ uses[h] \notin {None, s} /\ id[s] # None
     /\ uses' = [uses EXCEPT ![h] = s]
-    /\ UNCHANGED <<acked, id, data>>
+    /\ UNCHANGED <<wrote, recorded, acked, id, data, progress>>
 
 Next ==
-    \/ \E h \in Hosts : Stop(h) \/ Write(h)
+    \/ \E h \in Hosts : Stop(h) \/ Write(h) \/ Advance(h) \/ Record(h)
     \/ \E h \in Hosts, s \in Stores : Join(h, s) \/ Redirect(h, s)
     \/ CopyForTests
     \/ Move
@@ -101,6 +131,9 @@ HostsSeeAllWrites == \A h \in Hosts : uses[h] # None => data[uses[h]] = 1..acked
 
 TypeOK ==
     /\ uses \in [Hosts -> Stores \cup {None}]
+    /\ wrote \in [Hosts -> BOOLEAN]
+    /\ recorded \in 0..Writes
+    /\ progress \in [Stores -> 0..Writes]
     /\ acked \in 0..Writes
     /\ id \in [Stores -> {None, NamespaceId, UnwantedId}]
     /\ data \in [Stores -> SUBSET (1..Writes)]

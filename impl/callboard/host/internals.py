@@ -58,4 +58,4 @@ class HostInternals:
 
         They renew the lease, poll the store's ownership record and probe the host's health.
         """
-        return [self.runner.timer, self.runner, self._prober]
+        return [self.runner.timer, self.runner.store, self._prober]

@@ -605,7 +605,7 @@ async def test_doctor_reports_a_database_outage_without_traffic(
                 raise ConnectionError("no connection")
             return await super().get_ownership(namespace)
 
-    monkeypatch.setattr("callboard.host.driver.POLLS_PER_LEASE", 600)
+    monkeypatch.setattr("callboard.host.stores.ownership.POLLS_PER_LEASE", 600)
     store = Database()
     async with run_replica() as replica, make_host(replica, "h", Cart, store=store):
         store.is_down = True
@@ -628,7 +628,7 @@ async def test_doctor_reports_a_host_that_saw_another_store_owner() -> None:
 @pytest.mark.slow
 async def test_doctor_reports_a_store_taken_by_another_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
     """`doctor` must infer the takeover from failed calls, even before the host next polls the store."""
-    monkeypatch.setattr("callboard.host.driver.POLLS_PER_LEASE", 0.01)
+    monkeypatch.setattr("callboard.host.stores.ownership.POLLS_PER_LEASE", 0.01)
     store = MemoryStore()
     async with run_replica() as replica, make_host(replica, "h", Cart, store=store) as host:
         cart = host.client.actor(Cart, "a")

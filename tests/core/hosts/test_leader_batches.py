@@ -7,9 +7,9 @@ from itertools import pairwise
 import pytest
 from attrs import evolve
 
-from callboard.core.hosts import leader
+from callboard.core.hosts.joins import Joins
 from callboard.core.hosts.known_hosts import BLACKOUT_TIMEOUTS
-from callboard.core.hosts.leader import INSTALL_TICKS, STORE_TAKEOVERS_MAX, Joins
+from callboard.core.hosts.leader import INSTALL_TICKS, STORE_TAKEOVERS_MAX
 from callboard.core.hosts.leader_events import LeaderLimits, ProposalDone
 from callboard.core.hosts.messages import SlotRun
 from callboard.core.state.commands import (
@@ -85,7 +85,7 @@ def test_joins_are_batched_again_after_being_retried_individually() -> None:
 
 
 def test_the_record_of_former_processes_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(leader, "FORMER_PROCESSES_MAX", 2)
+    monkeypatch.setattr("callboard.core.hosts.joins.FORMER_PROCESSES_MAX", 2)
     joins, process = Joins(9), [evolve(HOST, process=f"p{number}") for number in range(5)]
     memberships = [{}, *({"h": HostMember(each, number)} for number, each in enumerate(process[:4], start=1)), {}]
     former = []

@@ -9,10 +9,11 @@ import pytest
 from callboard.core.state import snapshot
 from callboard.core.state.commands import KINDS, decode_request, encode_request
 from callboard.core.state.feature_levels import KNOWN_FEATURE_LEVEL
+from tests.core.state import feature_level_fixture
 from tests.core.state.feature_level_fixture import DIRECTORY
 from tests.support.log_driver import replay
 
-REWRITE = "unreleased level: run python -m tests.core.state.feature_level_fixture; released level: add a new one"
+REWRITE = "`apply` has changed: see tests/core/state/feature_level_fixture.py"
 
 
 @pytest.mark.parametrize("level", range(1, KNOWN_FEATURE_LEVEL + 1))
@@ -29,3 +30,11 @@ def test_logs_of_each_level_replay_to_the_recorded_state(level: int) -> None:
         assert snapshot.encode_state(state) == saved, f"{name}: {REWRITE}"
         assert snapshot.decode_state(saved) == state, name
     assert kinds == set(KINDS.values()) or level < KNOWN_FEATURE_LEVEL, "the logs do not cover every kind of command"
+
+
+def test_fixture_of_a_level_is_never_replaced(monkeypatch: pytest.MonkeyPatch, tmp_path) -> None:
+    (path := tmp_path / f"level_{KNOWN_FEATURE_LEVEL}.json").write_text("released")
+    monkeypatch.setattr(feature_level_fixture, "DIRECTORY", tmp_path)
+    with pytest.raises(SystemExit, match="add a new one"):
+        feature_level_fixture.main()
+    assert path.read_text() == "released"

@@ -22,6 +22,8 @@ async def test_new_leader_reports_copies_among_hosts_that_joined_earlier() -> No
     for _ in range(30):
         await asyncio.sleep(0.1)
         for name, member in network.namespace.members.items():
-            monitor.record(member.incarnation, host_pb2.StoreIdentity(id="store", location=f"server of {name}"))
+            monitor.record(
+                member.incarnation, member.incarnation, host_pb2.StoreIdentity(id="store", location=f"server of {name}")
+            )
     (problems,) = monitor.describe()
     assert sorted(problems.copies) == ["a (server of a)", "b (server of b)"]

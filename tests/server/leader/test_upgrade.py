@@ -80,7 +80,7 @@ async def test_upgrade_waits_for_last_replica_and_names_it(
                 assert "3 of 3 replicas responded" in summarize(found)
                 with pytest.raises(ProposalError, match=f"the backup has feature level {PRESENT + 1}"):
                     await others[0].admin.restorer.restore(encode_state(ReplicatedState(feature_level=PRESENT + 1)), 0)
-                assert {each.state.feature_level for each in replicas} == {PRESENT}
+                assert max(each.state.feature_level for each in replicas) <= PRESENT
                 tasks.create_task(upgrade_replica(last))
         assert {each.state.feature_level for each in replicas} == {PRESENT + 1}
         assert any(name in line.get("waits_for", "") and line["log_level"] == "warning" for line in lines)
@@ -89,6 +89,8 @@ async def test_upgrade_waits_for_last_replica_and_names_it(
 async def test_a_feature_level_report_expires(monkeypatch: pytest.MonkeyPatch) -> None:
     """The leader must forget which feature level a replica reported long ago, because replicas can be downgraded."""
     async with ActorTestCluster([Cart], hosts=1, replicas=3) as cluster:
+        await cluster.until(lambda: {each.state.feature_level for each in cluster.replicas.values()} == {PRESENT})
+        await cluster.advance(int(2000 * upgrade.REPORT_S))  # the replicas stop reporting
         leader, *followers = sorted(cluster.replicas.values(), key=Replica.leads, reverse=True)
         monkeypatch.setattr(leader.upgrade, "_settings", evolve(leader.settings, feature_level=PRESENT + 1))
         names = sorted(each.settings.replica_id for each in followers)

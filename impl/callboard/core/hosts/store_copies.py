@@ -1,12 +1,11 @@
-"""Detects members that use different copies of one state store (StoreCopies in tla/).
+"""Keeps the hosts of a namespace on one copy of its state store (StoreCopies in tla/).
 
-A copy has the id of its original, so the leader admits the hosts of both. Each renewal therefore reports the id and the
-*location* that the host has read from its store within the last lease. A restart or a failover changes the location
-too, but then the old one is never read again. So two locations are copies only if both keep being reported for longer
-than a late report can explain.
+A copy has the id of its original. Hellos and renewals therefore report the *location* that the host has read from its
+store within the last lease. A restart or a failover changes the location too, but then the old one is never read again.
 
-The result is only for operators. It affects neither the log nor who may join or serve, because a promoted copy and a
-failover look the same, and only an operator knows which side is right.
+`LocationGate` makes a joining host wait while the others report only other locations. A running host can still be led
+to a copy, as by DNS. `CopyDetector` reports that once two locations have overlapped for longer than a late report can
+explain. It stops no host, because only an operator knows which side is right.
 """
 
 from __future__ import annotations
@@ -15,22 +14,69 @@ from collections import defaultdict
 
 from attrs import frozen
 
-from callboard.core.state.slot_records import HandoffSettings
+from callboard.core.state.slot_records import HandoffSettings, HostNamespace
+from callboard.core.state.versions import Policy
 
 LOCATIONS_PER_HOST_MAX = 8
 """One address can lead to several copies, so a host's reports may alternate between them."""
+TEXT_LENGTH_MAX = 255
+"""How much of a reported id or location counts."""
+RECONNECT_MS = 2000
+"""How long a new leader waits to learn the members' location, before it admits a host with any."""
+
+
+class LocationGate:
+    """Compares the location of a joining host's store with those that the open streams last reported.
+
+    Args:
+        started_ms: When the leader's epoch began.
+    """
+
+    def __init__(self, started_ms: int) -> None:
+        self._started_ms = started_ms
+        self._reports: dict[int, StoreReport] = {}
+
+    def record(self, stream_id: int, report: StoreReport) -> None:
+        """Replace a stream's report."""
+        self._reports[stream_id] = report
+
+    def forget(self, stream_id: int) -> None:
+        """Drop the report of a closed stream."""
+        self._reports.pop(stream_id, None)
+
+    def explain_wait(self, joining: StoreReport, namespace: HostNamespace) -> str | None:
+        """Return why a host must not join yet, or None."""
+        if not joining.location or namespace.policy is not Policy.EXCLUSIVE:
+            return None
+        since_ms = joining.received_ms - namespace.settings.lease_ms  # the stream of a partitioned host can stay open
+        other = None
+        for each in self._reports.values():
+            is_current = each.location and each.received_ms > since_ms
+            if is_current and each.host != joining.host and each.store_id == joining.store_id:
+                if each.location == joining.location:
+                    return None
+                other = each
+        if other is not None:
+            return (
+                f"host {joining.host} would use a copy of store {joining.store_id}: it has {joining.location}, but "
+                f"host {other.host} uses {other.location}. Check its database address (by default a file in its "
+                "directory). If the database has just restarted or failed over, this passes"
+            )
+        if joining.received_ms < self._started_ms + RECONNECT_MS and namespace.members.keys() - {joining.host}:
+            return "the leader is new, and does not know yet which store the members use"
+        return None
 
 
 @frozen
 class StoreReport:
-    """What one renewal says about a member's store.
+    """What a hello or a renewal says about a host's store.
 
     Attributes:
-        host: The member's name.
+        host: The host's name.
         store_id: The id with which it joined.
         found_id: The id that the store has now.
         location: Differs between copies of a store. Empty if unknown.
-        received_ms: When the renewal arrived.
+        received_ms: When the message arrived.
     """
 
     host: str
