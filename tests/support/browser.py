@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+import asyncio
+import subprocess
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager
+from pathlib import Path
 from typing import Any
 
 from playwright.async_api import Page, async_playwright
 
-from harness.cluster.processes import DEADLINE_S
+from callboard.cli.dependent import wrap_command
+from harness.cluster.processes import DEADLINE_S, wait_until
 from harness.cluster.programs import find_program, suggest_package
 
 PHONE: dict[str, Any] = {"viewport": {"width": 360, "height": 740}, "is_mobile": True, "has_touch": True}
@@ -48,12 +52,35 @@ READABILITY_SCRIPT = """() => {
 }"""
 
 
-@asynccontextmanager
-async def open_page(address: str, *, requests_may_fail: bool = False, **options: Any) -> AsyncIterator[Page]:
-    """Open a page, and fail on exit if it reported an error. `options` go to Playwright's `new_context`."""
+@contextmanager
+def share_browser(profile: Path) -> Iterator[str]:
+    """Run a Chromium that outlasts a test's event loop, and provide its address for `open_page`."""
     chromium = find_program("chromium", suggest_package("chromium"))
+    flags = ["--headless", "--no-sandbox", "--disable-background-networking", "--disable-component-update"]
+    command = wrap_command(chromium, *flags, "--remote-debugging-port=0", f"--user-data-dir={profile}", "about:blank")
+    with (profile / "log").open("wb") as log, subprocess.Popen(command, stdout=log, stderr=log) as process:
+        try:
+            port = profile / "DevToolsActivePort"
+            asyncio.run(wait_until(lambda: port.exists() and "\n" in port.read_text(), what="Chromium listens"))
+            yield f"http://127.0.0.1:{port.read_text().split()[0]}"
+        finally:
+            process.terminate()
+
+
+@asynccontextmanager
+async def open_page(
+    address: str, shared: str | None = None, *, requests_may_fail: bool = False, **options: Any
+) -> AsyncIterator[Page]:
+    """Open a page, and fail on exit if it reported an error. `options` go to Playwright's `new_context`.
+
+    `shared` comes from `share_browser`. Without it, the page gets a browser of its own.
+    """
     async with async_playwright() as playwright:
-        browser = await playwright.chromium.launch(executable_path=chromium, args=["--no-sandbox"])
+        if shared is None:
+            chromium = find_program("chromium", suggest_package("chromium"))
+            browser = await playwright.chromium.launch(executable_path=chromium, args=["--no-sandbox"])
+        else:
+            browser = await playwright.chromium.connect_over_cdp(shared)
         try:
             context = await browser.new_context(**options)
             context.set_default_timeout(DEADLINE_S * 1000)

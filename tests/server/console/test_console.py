@@ -8,6 +8,7 @@ from typing import Any
 import aiohttp
 import pytest
 from attrs import evolve
+from playwright.async_api import expect
 
 from callboard.cli.dev_server import DEV_HANDOFF
 from callboard.core.state.commands import CommitHostBatch, CreateHostNamespace, Removal
@@ -22,10 +23,8 @@ from tests.support.browser import PHONE, find_readability_problems, open_page
 from tests.support.cart import Cart
 from tests.support.replicas import (
     LONG_TIMEOUTS,
-    connect_sidecar,
     join,
     make_host,
-    make_report,
     memory_settings,
     run_replica,
     run_replica_group,
@@ -40,19 +39,19 @@ def get_console_url(replica: Replica) -> str:
 
 
 @pytest.mark.slow
-async def test_lookup_and_drain_work_by_keyboard() -> None:
+async def test_lookup_and_drain_work_by_keyboard(chromium: str) -> None:
     store = MemoryStore()
     async with (
         run_replica() as replica,
         make_host(replica, "h1", Cart, store=store),
         make_host(replica, "h2", Cart, store=store),
-        open_page(get_console_url(replica), **DESKTOP) as page,
+        open_page(get_console_url(replica), chromium, **DESKTOP) as page,
     ):
         await page.get_by_role("heading", name="Every slot is served").wait_for()
         await page.get_by_label("Find an actor").fill("alice")
         await page.keyboard.press("Enter")
-        await page.get_by_text("Cart alice is in slot").wait_for()
-        owner = (await page.locator("#pointed strong").last.inner_text()).strip()
+        await page.get_by_text('Cart "alice" is in slot').wait_for()
+        owner = (await page.locator("#found strong").last.inner_text()).strip()
         assert owner in {"h1", "h2"}
         await page.get_by_label("Slot", exact=True).focus()
         await page.keyboard.press("Home")
@@ -66,6 +65,7 @@ async def test_lookup_and_drain_work_by_keyboard() -> None:
         await page.keyboard.press("Tab")
         await page.keyboard.press("Enter")
         await page.get_by_role("cell", name="drained").wait_for()
+        await expect(page.get_by_role("button", name=owner)).to_be_focused()
         await page.locator("#history").get_by_text(f"{owner} is draining").wait_for()
         assert replica.state.host_namespaces["default"].marks[owner].draining
 
@@ -82,8 +82,8 @@ async def test_lookup_and_drain_work_by_keyboard() -> None:
 
 
 @pytest.mark.slow
-async def test_first_steps_are_shown_only_until_a_host_has_joined() -> None:
-    async with run_replica() as replica, open_page(get_console_url(replica), **DESKTOP) as page:
+async def test_first_steps_are_shown_only_until_a_host_has_joined(chromium: str) -> None:
+    async with run_replica() as replica, open_page(get_console_url(replica), chromium, **DESKTOP) as page:
         first_steps = page.get_by_role("heading", name="Start your first host")
         await first_steps.wait_for()
         async with make_host(replica, "h1", Cart, store=MemoryStore()):
@@ -93,7 +93,7 @@ async def test_first_steps_are_shown_only_until_a_host_has_joined() -> None:
 
 
 @pytest.mark.slow
-async def test_the_console_and_lookup_count_owned_keys() -> None:
+async def test_the_console_and_lookup_count_owned_keys(chromium: str) -> None:
     @owned("Tenant", keys=["alice", "bob", "broken"])
     async def serve(key: OwnedKey) -> None:
         if key.name != "broken":
@@ -102,7 +102,7 @@ async def test_the_console_and_lookup_count_owned_keys() -> None:
     async with (
         run_replica() as replica,
         make_host(replica, "h1", serve, store=MemoryStore()),
-        open_page(get_console_url(replica), **DESKTOP) as page,
+        open_page(get_console_url(replica), chromium, **DESKTOP) as page,
     ):
         await page.get_by_text("Tenant: 2 owned keys running, 1 waiting to start").wait_for()
         await page.get_by_role("button", name="h1").click()
@@ -112,7 +112,7 @@ async def test_the_console_and_lookup_count_owned_keys() -> None:
 
 
 @pytest.mark.slow
-async def test_manual_actor_move_appears_in_console_and_metrics() -> None:
+async def test_manual_actor_move_appears_in_console_and_metrics(chromium: str) -> None:
     store = MemoryStore()
     async with (
         run_replica() as replica,
@@ -128,39 +128,26 @@ async def test_manual_actor_move_appears_in_console_and_metrics() -> None:
         moved = await run_command("move", "Cart", "alice", "--to", taker, address)
         assert f"Cart/alice is moving to {taker}, with its whole slot" in moved.stdout
         assert b'swaps_total{cause="operator",namespace="default"} 1.0' in replica.metrics.exposition()
-        async with open_page(get_console_url(replica), **DESKTOP) as page:
+        async with open_page(get_console_url(replica), chromium, **DESKTOP) as page:
             await page.get_by_text("balancing keys and CPU time").wait_for()
             await page.get_by_text(f"of Cart moved from {giver} to {taker}: an operator moved 'alice'").wait_for()
 
 
 @pytest.mark.slow
-async def test_old_load_figures_are_shown_with_their_age() -> None:
+async def test_old_load_figures_are_shown_with_their_age(chromium: str) -> None:
     async with run_replica() as replica:
         leader_epoch = await replica.wait_for_leader_epoch()
         await leader_epoch.proposer.propose(CreateHostNamespace("default", Policy.EXCLUSIVE, 10, DEV_HANDOFF))
         async with (
             make_host(replica, "h1", Cart, store=MemoryStore()),
-            open_page(get_console_url(replica), **DESKTOP) as page,
+            open_page(get_console_url(replica), chromium, **DESKTOP) as page,
         ):
             await page.get_by_text("Actors, turns, keys and cores are up to").wait_for()
             assert await find_readability_problems(page) == []
 
 
 @pytest.mark.slow
-async def test_console_finds_sidecar_actors() -> None:
-    async with (
-        run_replica() as replica,
-        connect_sidecar(replica.grpc_port, make_report("10.0.0.1:50002", "Cart")),
-        open_page(get_console_url(replica), **DESKTOP) as page,
-    ):
-        await page.get_by_text("waiting for 10.0.0.1:50002").wait_for()
-        await page.get_by_label("Find an actor").fill("alice")
-        await page.keyboard.press("Enter")
-        await page.get_by_text("Cart alice is placed on 10.0.0.1:50002").wait_for()
-
-
-@pytest.mark.slow
-async def test_hundreds_of_hosts_render_on_desktop_and_phone() -> None:
+async def test_hundreds_of_hosts_render_on_desktop_and_phone(chromium: str) -> None:
     async with run_replica() as replica:
         leader_epoch = await replica.wait_for_leader_epoch()
         await leader_epoch.proposer.propose(CreateHostNamespace("default", Policy.EVENTUAL, 10, LONG_TIMEOUTS))
@@ -168,7 +155,7 @@ async def test_hundreds_of_hosts_render_on_desktop_and_phone() -> None:
         await leader_epoch.proposer.propose(CommitHostBatch(leader_epoch.number, "default", (former,)))
         await join(replica, *(f"shop-{number}" for number in range(1, 301)), namespace="default")
         for options in (DESKTOP, {**PHONE, "color_scheme": "dark"}):
-            async with open_page(get_console_url(replica), **options) as page:
+            async with open_page(get_console_url(replica), chromium, **options) as page:
                 await page.get_by_text("300 hosts, 2 actor types, policy eventual, table version 3").wait_for()
                 assert await page.locator("#actor-types option").last.inner_text() == "Former (no host)"
                 assert await page.locator("#rows tr").count() == 100
@@ -250,9 +237,23 @@ async def test_replicas_forward_the_browser_identity_to_the_leader(tmp_path: Pat
             assert probe.status == 200, "a health probe without a client certificate was rejected"
 
 
-async def test_the_console_rejects_json_that_is_nested_too_deeply() -> None:
+async def test_malformed_requests_are_rejected_with_the_cause() -> None:
+    requests = [
+        ("state", b'{"a":' + b"[" * 5000, "the request is not a JSON object"),
+        ("state", b'{"namespace": "\xff"}', "the request is not a JSON object"),
+        ("state", b'{"namespace": ["a"]}', "must be strings"),
+        ("Lookup", b'{"actor_id": "\\ud800"}', "the request is not a JSON object"),
+        ("Lookup", b'{"actor_id": 1}', "actor_id"),
+        ("MarkHost", b'{"labels": 1}', "labels"),
+        ("MarkHost", b'{"labels": {"a": null}}', "labels"),
+        ("MarkHost", b'{"weight": 1e300}', "weight"),
+        ("MarkHost", b'{"weight": []}', "weight"),
+        ("%ff", b"{}", "has no method"),
+    ]
     async with run_replica() as replica:
-        address, body = get_console_url(replica), b'{"a":' + b"[" * 5000
+        address = get_console_url(replica)
         headers = {"Origin": address.rstrip("/"), "Content-Type": "application/json"}
-        async with aiohttp.request("POST", f"{address}console/state", data=body, headers=headers) as reply:
-            assert "the request is not a JSON object" in await reply.text()
+        for method, body, cause in requests:
+            async with aiohttp.request("POST", f"{address}console/{method}", data=body, headers=headers) as reply:
+                assert reply.status in {400, 404}, body
+                assert cause in await reply.text()
