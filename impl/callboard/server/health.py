@@ -133,6 +133,8 @@ class HealthReporter:
             unfit={condition.value: text for condition, text in self.fitness.state.problems.items()},
             degraded={condition.value: text for condition, text in self._degradation.describe().items()},
             compaction_error=status.compaction_error,
+            etcd_version=status.service_version,
+            etcd_raised_lease_ms=status.raised_lease_ms,
             sync_ms=int(1000 * status.last_syncs_s),
             disk_stalled_ms=int(1000 * status.disk_stalled_s),
             stderr_blocked_ms=int(1000 * measure_blocked_s()),
@@ -186,7 +188,7 @@ class HealthCollector(Collector):
         yield _make_gauge("replica_unfit", "1 while this condition makes the replica unfit to lead", unfit, "condition")
         degraded = {each.value: int(each.value in now.degraded) for each in Degradation}
         yield _make_gauge("replica_degraded", "1 while this condition delays or stops hosts", degraded, "condition")
-        what = "1 while etcd does not let this replica compact its history"
+        what = "1 while this replica may not compact etcd's history"
         yield GaugeMetricFamily("callboard_etcd_compaction_denied", what, bool(now.compaction_error))
         what = "Times this replica stopped leading while it was unfit"
         yield CounterMetricFamily("callboard_step_downs", what, self._health.fitness.state.step_downs)

@@ -223,7 +223,7 @@ async def test_compaction_is_probed_at_each_poll_only_until_it_succeeds(
         patch.object(EtcdClient, "compact", side_effect=outcomes) as probes,
         patch.object(EtcdClient, "status", autospec=True, side_effect=EtcdClient.status) as polls,
     ):
-        async with EtcdReplicas(["a"], etcd1, tmp_path) as cluster:
+        async with EtcdReplicas(["a"], etcd1, tmp_path, compact_history=True) as cluster:
             await eventually(lambda: polls.call_count >= 10, "ten polls")
             assert probes.call_count == 3
             assert not cluster.engine("a").status().compaction_error

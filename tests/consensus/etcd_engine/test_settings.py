@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from callboard.consensus.etcd_engine.settings import EtcdSettings
+from callboard.consensus.interface import EngineStartError
 
 
 @pytest.mark.parametrize(
@@ -15,3 +16,17 @@ from callboard.consensus.etcd_engine.settings import EtcdSettings
 )
 def test_boundary_settings_are_accepted(settings: dict[str, Any]) -> None:
     EtcdSettings(**settings)
+
+
+def test_prefix_must_be_utf8():
+    with pytest.raises(ValueError, match=r"--etcd-prefix .* is not valid UTF-8"):
+        EtcdSettings(endpoints="[::1]:1", prefix="/\udcff")
+
+
+def test_password_file_may_have_a_byte_order_mark_but_must_be_utf8(tmp_path):
+    settings = EtcdSettings(endpoints="[::1]:1", user="u", password_file=tmp_path / "password")
+    settings.password_file.write_bytes("sécret\r\n".encode("utf-8-sig"))
+    assert settings.read_password() == "sécret"
+    settings.password_file.write_bytes("secret".encode("utf-16"))
+    with pytest.raises(EngineStartError, match="password is not UTF-8 text"):
+        settings.read_password()

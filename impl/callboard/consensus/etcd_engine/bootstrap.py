@@ -4,10 +4,29 @@ from __future__ import annotations
 
 import uuid
 
-from callboard.consensus.etcd_engine.client import EtcdClient, compare_create, put, read
+from callboard.consensus.etcd_engine.client import (
+    EtcdClient,
+    compare_create,
+    compare_empty,
+    compare_modified,
+    put,
+    read,
+)
 from callboard.consensus.etcd_engine.directory import ENGINE, DirectoryIdentity, ReplicaDirectory
-from callboard.consensus.etcd_engine.layout import FORMAT, EtcdIdentity, Head, Keys, decode, encode, end_of
+from callboard.consensus.etcd_engine.errors import EtcdRejected
+from callboard.consensus.etcd_engine.layout import (
+    FORMAT,
+    EtcdIdentity,
+    Head,
+    Keys,
+    decode,
+    encode,
+    end_of,
+    find_clusters_of,
+    is_identity,
+)
 from callboard.consensus.interface import EngineStartError
+from callboard.protos.generated import etcd_rpc_pb2 as rpc
 
 
 def check_directory(known: DirectoryIdentity | None, directory: ReplicaDirectory, replica_id: str, prefix: str) -> None:
@@ -50,7 +69,7 @@ async def join_cluster(
         CorruptRecord: A key has an invalid value.
     """
     reply = await client.range(keys.identity, timeout_ms=timeout_ms)
-    if not reply.kvs:
+    while not reply.kvs:
         if known is not None:
             raise EngineStartError(
                 f"etcd has no cluster under prefix {keys.prefix}, but directory {directory.path} belongs to cluster "
@@ -76,25 +95,61 @@ async def join_cluster(
 
 
 async def bootstrap_cluster(client: EtcdClient, keys: Keys, cluster_id: str, *, timeout_ms: int) -> None:
-    """Write the cluster's identity and the head of an empty log, unless another replica already has.
+    """Write the cluster's identity and the head of an empty log, unless a concurrent start gets in the way.
 
     Raises:
-        EngineStartError: The prefix contains keys that do not belong to a cluster.
+        EngineStartError: The prefix contains other keys, or is inside another cluster's prefix.
         EtcdError: etcd is unreachable or rejected a request.
     """
-    everything = read(keys.everything, end_of(keys.everything), limit=1)
-    seen = await client.txn([compare_create(keys.identity, 0)], [everything], timeout_ms=timeout_ms)
+    start, end = keys.everything, end_of(keys.everything)
+    seen = await client.txn([compare_create(keys.identity, 0)], [read(start, end, limit=1)], timeout_ms=timeout_ms)
     if not seen.succeeded:
         return
     unknown = seen.responses[0].response_range.kvs
     if unknown:
         name = unknown[0].key.decode(errors="replace")
-        raise EngineStartError(f"etcd prefix {keys.prefix} holds {name}, but no cluster id: choose an unused prefix")
+        raise EngineStartError(
+            f"etcd prefix {keys.prefix} holds {name}, but no cluster id: choose an unused --etcd-prefix, with no other "
+            "cluster's prefix inside it"
+        )
     await client.txn(
-        [compare_create(keys.identity, 0)],
+        [compare_empty(start, end), *await _check_outer_prefixes(client, keys, timeout_ms=timeout_ms)],
         [
             put(keys.identity, encode(EtcdIdentity(format=FORMAT, cluster_id=cluster_id))),
             put(keys.head, encode(Head(index=0, token=b""))),
         ],
         timeout_ms=timeout_ms,
     )
+
+
+async def _check_outer_prefixes(client: EtcdClient, keys: Keys, *, timeout_ms: int) -> list[rpc.Compare]:
+    """Check that no cluster's prefix contains this one: it could read or delete this one's keys as its own.
+
+    Returns:
+        The conditions under which that is still true.
+
+    Raises:
+        EngineStartError: One does, or this user cannot rule out one that would be harmed.
+        EtcdRejected: etcd rejected a request.
+    """
+    conditions = []
+    outer_prefixes = [keys.prefix[:end] for end, each in enumerate(keys.prefix) if each == "/"]
+    for outer in (Keys(prefix) for prefix in outer_prefixes if prefix and not prefix.endswith("/")):
+        try:
+            found = (await client.range(outer.identity, timeout_ms=timeout_ms)).kvs
+        except EtcdRejected as error:
+            if "permission denied" not in str(error):
+                raise
+            if outer.identity in dict(find_clusters_of(keys.everything)):
+                raise EngineStartError(
+                    f"etcd prefix {keys.prefix} would be among the keys of a cluster under {outer.prefix}, and this "
+                    "user cannot see whether there is one: choose another --etcd-prefix"
+                ) from None
+            continue
+        if found and is_identity(found[0].value):
+            raise EngineStartError(
+                f"etcd prefix {keys.prefix} is inside {outer.prefix}, the prefix of another cluster: choose an "
+                f"--etcd-prefix beside it, such as {outer.prefix}-2"
+            )
+        conditions.append(compare_modified(outer.identity, found[0].mod_revision if found else 0))
+    return conditions

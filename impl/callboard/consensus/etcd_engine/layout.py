@@ -14,6 +14,8 @@
 from __future__ import annotations
 
 import hashlib
+import re
+from collections.abc import Iterator
 from typing import TypeVar
 
 import msgspec
@@ -115,6 +117,15 @@ def decode(kind: type[RecordT], key: bytes, value: bytes) -> RecordT:
         ) from None
 
 
+def is_identity(value: bytes) -> bool:
+    """Return whether `value` is a cluster's identity, and not another application's key of the same name."""
+    try:
+        decode(EtcdIdentity, b"", value)
+    except CorruptRecord:
+        return False
+    return True
+
+
 def compute_checksum(snapshot: bytes) -> bytes:
     """Return the value of `Manifest.sha256` for a snapshot."""
     return hashlib.sha256(snapshot).digest()
@@ -158,6 +169,13 @@ class Keys:
     def snapshot_chunks(self, name: str) -> bytes:
         """Return the key prefix of a snapshot's chunks."""
         return self._key(f"chunks/{name}/")
+
+
+def find_clusters_of(key: bytes) -> Iterator[tuple[bytes, bytes]]:
+    """For each prefix under which a cluster would use `key`, yield its identity's key and the end of `key`'s range."""
+    for found in re.finditer(rb"/(?=((?:chunks|election|log|replicas)/|(?:head|identity|snapshot)\Z))", key):
+        start = key[: found.end(1)]
+        yield key[: found.end()] + b"identity", end_of(start) if start.endswith(b"/") else start + b"\0"
 
 
 def end_of(start: bytes) -> bytes:
