@@ -1,36 +1,16 @@
-"""Builds an earlier commit's wheel for the downgrade rehearsal."""
+"""Builds an earlier release's wheel from the git history, for tests of upgrades and downgrades."""
 
 from __future__ import annotations
 
 import subprocess
 import sys
 import zipfile
-from functools import partial
 from pathlib import Path
 
 from harness.cluster.processes import REPOSITORY, ProcessError
 
-FIXTURES = "tests/core/state/feature_levels"
-"""These files change whenever the replicated log's format does."""
-PROTOCOLS = ("-G^PROTOCOL_VERSION = ", "--", "impl")
-"""Git arguments that select changes to a wire protocol's version. Processes reject any other version."""
-
-
-def find_oldest_compatible_commit(checkout: Path = REPOSITORY) -> str | None:
-    """Return the oldest commit that has a checkout's data format and wire protocols.
-
-    Returns:
-        The abbreviated hash, or None if no commit before HEAD is compatible.
-
-    Raises:
-        ProcessError: A git command failed.
-    """
-    git = partial(_run, "git", directory=checkout)
-    if not (checkout / ".git").exists() or git("status", "--porcelain", FIXTURES) or git("diff", "HEAD", *PROTOCOLS):
-        return None
-    commit = git("log", "-1", "--format=%H", "--", FIXTURES)
-    commit = git("log", "-1", "--format=%H", f"{commit}..HEAD", *PROTOCOLS) or commit
-    return None if commit == git("rev-parse", "HEAD") else commit[:8]
+RELEASES = {"1.0.0": "940961ef", "1.1.0": "272e09af", "1.1.1": "fc84e2d2"}
+"""The commit of each earlier release, oldest first."""
 
 
 def unpack_wheel(commit: str, directory: Path) -> Path:

@@ -52,7 +52,7 @@ from harness.cluster.processes import (
 )
 from harness.demo.host import NAMESPACE
 from harness.demo.load import CALL_TIMEOUT_MS, FLAGS, HOSTS, SLOT_BITS, Finished, LoadTest, main, pauses_ms, verify
-from harness.deployments.runbooks.earlier_wheel import find_oldest_compatible_commit, unpack_wheel
+from harness.deployments.runbooks.earlier_wheel import RELEASES, unpack_wheel
 from harness.tools.documents import make_terminal_table
 
 REPLICAS_MAX = 3
@@ -62,7 +62,8 @@ ROOM_BYTES = 4096
 LOST_REPLICA_ALERTS = frozenset({"CallboardReplicaDown", "CallboardReplicaIsolated"})
 OUTAGE_ALERTS = LOST_REPLICA_ALERTS | {"CallboardNoLeader", "CallboardHostWithoutLease", "CallboardCallsFail"}
 """The alerts that may fire during an outage."""
-NO_EARLIER_COMMIT = "a downgrade. No earlier commit is compatible with this checkout; `--earlier COMMIT` tries one."
+EARLIER_LEVEL = 1
+"""The feature level of the earlier releases. The cluster starts with it, so that it can be downgraded."""
 
 
 @define
@@ -93,14 +94,14 @@ class Rehearsal(LoadTest):
 
     host_ports: Mapping[str, Sequence[int]]
     """Each host's call port and metrics port."""
-    earlier: str | None
-    """The commit to downgrade to."""
+    earlier: str
+    """The release to downgrade to."""
     ca: CertificateAuthority = Factory(CertificateAuthority)
     open_router: AsyncExitStack = Factory(AsyncExitStack)
     """Closes the current router."""
     groups: int = 0
-    level: int = KNOWN_FEATURE_LEVEL
-    """The feature level that new processes support."""
+    level: int = EARLIER_LEVEL
+    """The feature level that new processes support and use."""
     ports: list[Ports] = Factory(lambda self: [server.ports for server in self.cluster.servers], takes_self=True)
     former: Sequence[ServerProcess] = ()
     """The source group during a resize."""
@@ -110,7 +111,7 @@ class Rehearsal(LoadTest):
     scraper: Scraper = Factory(lambda self: Scraper(self._iter_targets), takes_self=True)
 
     async def _run_events(self) -> None:
-        earlier = await asyncio.to_thread(unpack_wheel, self.earlier, self.directory) if self.earlier else None
+        earlier = await asyncio.to_thread(unpack_wheel, RELEASES[self.earlier], self.directory)
         with EtcdCluster(self.directory / "etcd") as etcd:
             began_ns = time.monotonic_ns()
             async with self.scraper.run_in_background():
@@ -120,7 +121,7 @@ class Rehearsal(LoadTest):
         for alert, after_s in (await self.scraper.list_fired()).items():
             self.costs[self.event_at(began_ns + after_s * 10**9)].alerts.append(alert.name)
 
-    async def _run_planned(self, earlier: Path | None) -> None:
+    async def _run_planned(self, earlier: Path) -> None:
         async with self.step("baseline (no fault)"):
             pass
         async with self.step("grow from 1 to 3 replicas"):
@@ -132,13 +133,14 @@ class Rehearsal(LoadTest):
             self.router = router
             await self._restart_replicas()
             await self._restart_hosts()
-        if earlier is not None:
-            async with self.step(f"downgrade to {self.earlier}"):
-                await self._restart_replicas(PYTHONPATH=str(earlier))
-                if VERSION in [(await server.status()).callboard_version for server in self.cluster.servers]:
-                    raise ProcessError(f"a replica of {self.earlier} reports the version of this checkout, {VERSION}")
-            async with self.step("upgrade again"):
-                await self._restart_replicas()
+        async with self.step(f"downgrade to {self.earlier}"):
+            for server in self.cluster.servers:
+                server.environment = {"PYTHONPATH": str(earlier)}
+            await self._restart_replicas()
+            if VERSION in [(await server.status()).callboard_version for server in self.cluster.servers]:
+                raise ProcessError(f"a replica of {self.earlier} reports the version of this checkout, {VERSION}")
+        async with self.step("upgrade, raise level early"):
+            await self._upgrade_too_early()
         async with self.step("rotate CA and certificates"):
             await self._rotate()
 
@@ -156,8 +158,6 @@ class Rehearsal(LoadTest):
             await self._restore()
 
     async def _run_later_releases(self, etcd: EtcdCluster) -> None:
-        async with self.step("raise feature level early"):
-            await self._upgrade_too_early()
         async with self.step("move to etcd"):
             await self._resize(self.make_group(3, "--await-restore", *etcd.flags, engine="etcd"))
         async with self.step("raise level early (etcd)"):
@@ -200,7 +200,7 @@ class Rehearsal(LoadTest):
         """The CLI module of the release that supports `level`."""
         return (
             CALLBOARD
-            if self.level == KNOWN_FEATURE_LEVEL
+            if self.level <= KNOWN_FEATURE_LEVEL
             else ("harness.deployments.runbooks.next_level", str(self.level))
         )
 
@@ -219,7 +219,14 @@ class Rehearsal(LoadTest):
         servers = []
         for name, each in ports.items():
             tls = self.certify(name) if engine == "pysyncobj" else []
-            more = (f"--initial-cluster={peers}", f"--engine={engine}", *FLAGS, *tls, *flags)
+            more = (
+                f"--initial-cluster={peers}",
+                f"--engine={engine}",
+                f"--feature-level={self.level}",
+                *FLAGS,
+                *tls,
+                *flags,
+            )
             servers.append(ServerProcess(name, each, directory / name, more, program=self.program))
         return servers
 
@@ -276,9 +283,8 @@ class Rehearsal(LoadTest):
         await self.cluster.wait_ready()
         await wait_until(server.ready, what=f"{server.name} is ready")
 
-    async def _restart_replicas(self, **environment: str) -> None:
+    async def _restart_replicas(self) -> None:
         for server in self.cluster.servers:
-            server.environment = environment
             await self._restart(server)
 
     async def _restart_hosts(self) -> None:
@@ -302,6 +308,7 @@ class Rehearsal(LoadTest):
         async def upgrade(server: ServerProcess) -> None:
             flags = server.command[server.command.index("serve") :]
             server.command = [sys.executable, "-m", *self.program, *flags, f"--feature-level={self.level}"]
+            server.environment = {}
             await self._restart(server)
 
         async def raised() -> bool:
@@ -446,8 +453,6 @@ class Rehearsal(LoadTest):
         for number, failure in dict(failures).items():
             if self.costs[number].needed != OUTAGE_ALERTS:
                 table.caption += f"\nIn {self.events[number].what!r} a call failed with {escape(failure)}"
-        if self.earlier is None:
-            table.caption += f"\nNOT REHEARSED: {NO_EARLIER_COMMIT}"
         table.caption_justify = "left"
         return table
 
@@ -456,7 +461,7 @@ def _make_router(addresses: Sequence[str]) -> Router:
     return Router(cluster=",".join(addresses), namespace=NAMESPACE, calls=CallSettings(timeout_ms=CALL_TIMEOUT_MS))
 
 
-async def rehearse(directory: Path, console: Console, *, earlier: str | None) -> Finished:
+async def rehearse(directory: Path, console: Console, *, earlier: str) -> Finished:
     """Run and verify the rehearsal. Raises TimeoutError or ProcessError if it does not finish."""
     lease, cluster = PortLease(2 * len(HOSTS)), Cluster(2 * REPLICAS_MAX, directory=directory / "replicas")
     ports = {name: lease.ports[2 * number : 2 * number + 2] for number, name in enumerate(HOSTS)}
@@ -483,12 +488,14 @@ async def rehearse(directory: Path, console: Console, *, earlier: str | None) ->
 @click.command(help=__doc__)
 @click.option(
     "--earlier",
-    metavar="COMMIT",
-    help="The commit to downgrade to. Default: the oldest with this checkout's data format and wire protocols.",
+    type=click.Choice(RELEASES),
+    default=list(RELEASES)[-1],
+    show_default=True,
+    help="The release to downgrade to.",
 )
-def command(earlier: str | None) -> None:
+def command(earlier: str) -> None:
     """Run the rehearsal."""
-    sys.exit(main("rehearsal", partial(rehearse, earlier=earlier or find_oldest_compatible_commit())))
+    sys.exit(main("rehearsal", partial(rehearse, earlier=earlier)))
 
 
 if __name__ == "__main__":

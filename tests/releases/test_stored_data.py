@@ -1,0 +1,89 @@
+"""What each release stored opens, whole. The archives come from freeze.py, and need no git history."""
+
+import json
+import re
+import shutil
+import tarfile
+from base64 import b64decode
+from pathlib import Path
+
+import asyncpg
+import pytest
+
+from callboard.host import CallSettings, Host, HostSettings
+from callboard.protos.generated import admin_pb2
+from harness.cluster.etcd import EtcdCluster
+from harness.cluster.processes import Cluster, ServerProcess, run_command, wait_until
+from harness.deployments.runbooks.earlier_wheel import RELEASES
+from tests.releases.freeze import CORDONED, DIRECTORY
+from tests.releases.program import DETAILS, NAME, Blob, Inbox, Profile, open_store
+
+pytestmark = [pytest.mark.process, pytest.mark.parametrize("version", RELEASES)]
+
+
+@pytest.fixture
+def data(version: str, tmp_path: Path) -> Path:
+    with tarfile.open(DIRECTORY / f"{version}.tar.xz") as archive:
+        for member in archive:
+            if content := archive.extractfile(member):
+                (path := tmp_path / member.name).parent.mkdir(exist_ok=True)
+                path.write_bytes(content.read())
+    return tmp_path
+
+
+def with_data(cluster: Cluster, directory: Path) -> Cluster:
+    shutil.copytree(directory, cluster.servers[0].data_dir, dirs_exist_ok=True)
+    return cluster
+
+
+async def check_marks(replica: ServerProcess) -> None:
+    request = admin_pb2.ListMembersRequest(namespace="default", linearizable=True)
+    reply = admin_pb2.ListMembersReply.FromString(await replica.call_admin("ListMembers", request.SerializeToString()))
+    assert {each.name for each in reply.marked} == CORDONED
+
+
+async def check_actors(replica: ServerProcess, place: str, version: str) -> None:
+    settings = HostSettings(calls=CallSettings(timeout_ms=120_000))
+    host = Host(cluster=replica.address, actors=[Profile, Blob, Inbox], store=open_store(place), settings=settings)
+    await host.start()
+    try:
+        entries = ({}, None) if version == "1.0.0" else ({-1: DETAILS, 300: DETAILS}, 1)
+        assert await host.client.actor(Profile, NAME).read() == (DETAILS, {"once": b"payload", "yearly": b""}, *entries)
+        assert await host.client.actor(Blob, NAME).read() == b"raw"
+
+        async def has_letters() -> bool:
+            return await host.client.actor(Inbox, NAME).read() == ([] if version == "1.0.0" else ["a", "b"])
+
+        await wait_until(has_letters, what="the stored messages arrive")
+    finally:
+        await host.kill()
+
+
+async def test_raft_directory_and_sqlite_store(version: str, data: Path) -> None:
+    assert any("snapshot" in each.name for each in (data / "raft").iterdir())
+    async with with_data(Cluster(1), data / "raft") as cluster:
+        await check_marks(cluster.servers[0])
+        await check_actors(cluster.servers[0], str(data / "state.db"), version)
+
+
+async def test_backup(data: Path) -> None:
+    async with Cluster(1) as cluster:
+        (replica,) = cluster.servers
+        restored = await run_command("restore", str(data / "backup"), f"--address={replica.address}")
+        assert restored.returncode == 0, restored.stderr
+        await check_marks(replica)
+
+
+async def test_etcd_keys_and_postgres_dump(version: str, data: Path, database_server) -> None:
+    dsn = database_server.new_database()
+    connection = await asyncpg.connect(dsn)
+    await connection.execute(re.sub(r"(?m)^\\.*", "", (data / "postgres.sql").read_text()))  # without psql's commands
+    await connection.close()
+    keys = {b64decode(key): b64decode(value) for key, value in json.loads((data / "etcd.json").read_text()).items()}
+    assert any(b"snapshot" in key for key in keys)
+    with EtcdCluster(data / "server") as etcd:
+        for key, value in keys.items():
+            etcd.put(key, value)
+        async with with_data(Cluster(1, "etcd", flags=etcd.flags), data / "etcd") as cluster:
+            await check_marks(cluster.servers[0])
+            await check_actors(cluster.servers[0], dsn, version)
