@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import errno
 import os
+import re
 import socket
 import sys
 import time
@@ -22,6 +23,7 @@ LEASE_CLOCK: int = _LINUX_CLOCK_BOOTTIME if sys.platform == "linux" else _NAMED_
 """A monotonic clock that counts sleep: CLOCK_BOOTTIME on Linux, CLOCK_MONOTONIC_RAW on macOS (clock_gettime(3)).
 
 `time.monotonic` stops on both, so a machine that wakes up would trust a lease that has expired."""
+_MOUNTS = Path("/proc/self/mountinfo")
 _DESCRIPTORS = Path("/proc/self/fd")
 _MACOS_OPEN_MAX = 10_240
 
@@ -66,6 +68,14 @@ def pin_file(path: Path) -> tuple[int | None, Path]:
         descriptor = os.open(path, os.O_PATH)
         return descriptor, _DESCRIPTORS / str(descriptor)
     return None, path
+
+
+def is_mount_point(path: Path) -> bool:
+    """Return whether a resolved path is mounted by itself. Always false on macOS, which cannot mount a file."""
+    # `Path.is_mount` misses a bind mount within one file system.
+    escaped = re.sub(rb"[ \t\n\\]", lambda found: b"\\%03o" % found[0][0], bytes(path))  # see proc_pid_mountinfo(5)
+    mounts = _MOUNTS.read_bytes().split(b"\n")[:-1] if _MOUNTS.exists() else []
+    return any(line.split(b" ")[4] == escaped for line in mounts)
 
 
 def count_open_files() -> int:

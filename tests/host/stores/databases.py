@@ -12,8 +12,9 @@ from typing import Any
 from urllib.parse import urlsplit
 
 import asyncpg
+import pytest
 
-from callboard.host import ActorKey, PostgresStore, SqliteStore
+from callboard.host import ActorKey, PostgresStore, SqliteStore, StateStore, StoreUnavailableError
 
 
 def make_context(fence: int, actor_id: str = """a:b %s 'ä' "c" \\x :d ? $1 {e} --""") -> Any:
@@ -30,6 +31,14 @@ async def open_store(dsn: str, connections_max: int = 10) -> AsyncIterator[Postg
         yield store
     finally:
         await store.close()
+
+
+async def get_open_error(store: StateStore) -> str:
+    """Check that opening the store fails, and return the error message."""
+    with pytest.raises(StoreUnavailableError) as caught:
+        await store.open()
+    await store.close()
+    return str(caught.value)
 
 
 class PausingProxy:
