@@ -110,3 +110,11 @@ async def test_workers_share_one_environment(tmp_path: Path, monkeypatch: pytest
             await router.ready(60_000)
             assert replica.state.host_namespaces["shop"].members.keys() == {first.name, second.name}
             assert first.address in (await callboard(replica, "members")).output
+
+
+@pytest.mark.parametrize("cluster", ["10.0.0.1:50005", "127.0.0.1:50005,callboard.internal:50005"])
+def test_default_store_is_refused_with_remote_replicas(cluster: str) -> None:
+    with pytest.raises(ValueError, match=r"is remote.*store=PostgresStore"):
+        Host(actors=[Cart], cluster=cluster)
+    Host(actors=[Cart], cluster=cluster, store=MemoryStore())
+    Host(actors=[Cart], cluster="localhost:50005,[::1]:50005")

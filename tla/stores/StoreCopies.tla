@@ -11,7 +11,8 @@
 (* changed id then rejects a copy that was made just before the write.       *)
 (*                                                                           *)
 (* Not modelled: leases and tokens, which let only one host write at a time, *)
-(* and database failovers, which reset the recorded counter.                 *)
+(* database failovers, which reset the recorded counter, and the delay of    *)
+(* the hosts' reports to the leader.                                         *)
 (*                                                                           *)
 (* In the code: core/state/store_owners.py, core/hosts/store_copies.py and   *)
 (* host/stores/identity.py.                                                  *)
@@ -26,11 +27,10 @@ CONSTANTS
 
 VARIABLES
   \* @owner: host
-  uses,       \* host: its store, or None while it is stopped
   wrote,      \* host: whether it has written since it last advanced the counter
-  \* @owner: log
-  recorded,   \* the highest counter that a host has reported
   \* @owner: network
+  uses,       \* host: its store, or None while it is stopped
+  recorded,   \* the highest counter that a host has reported
   acked,      \* the number of writes that callers have seen acknowledged
   id,         \* store: its id, or None while it does not exist
   data,       \* store: the writes that it holds
@@ -86,8 +86,8 @@ Advance(h) ==
     /\ progress' = [progress EXCEPT ![uses[h]] = @ + 1]
     /\ UNCHANGED <<uses, recorded, acked, id, data>>
 
-\* The log records the counter in a report of host h.
-\* @actor: log
+\* Host h reports the counter, and the log records it.
+\* @actor: host h
 Record(h) ==
     /\ uses[h] # None /\ progress[uses[h]] > recorded
     /\ recorded' = progress[uses[h]]

@@ -368,7 +368,6 @@ def test_store_ownership_records_stay_ordered_across_a_cluster_resize() -> None:
 
 
 def test_store_ownership_record_without_an_epoch_stays_valid() -> None:
-    # A resize can import such a claim from 1.0.0rc2.
     log = LogDriver()
     claim = StoreOwnership(f"{log.state.cluster_id}/r1/n1/1000")
     namespace = evolve(log.namespace, stores=(OwnedStore("db", claim),))

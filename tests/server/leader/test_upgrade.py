@@ -16,6 +16,7 @@ from callboard.cli.doctor.reports import DiagnosticReport, ReplicaReport
 from callboard.consensus.etcd_engine.settings import EtcdSettings
 from callboard.consensus.interface import ProposalError
 from callboard.core.state import feature_levels
+from callboard.core.state.commands import RaiseFeatureLevel
 from callboard.core.state.records import ReplicatedState
 from callboard.core.state.snapshot import encode_state
 from callboard.protos.generated import admin_pb2
@@ -101,3 +102,22 @@ async def test_a_feature_level_report_expires(monkeypatch: pytest.MonkeyPatch) -
         assert leader.upgrade.find_pending() == (PRESENT + 1, [])
         await cluster.advance(upgrade.REPORT_TTL_MS)
         assert leader.upgrade.find_pending() == (PRESENT + 1, names)
+
+
+async def test_hosts_of_a_new_cluster_start_with_the_newest_level() -> None:
+    async with ActorTestCluster([Cart], hosts=1, replicas=3) as cluster:
+        assert cluster.hosts["host-1"]._membership.feature_level == PRESENT
+
+
+async def test_connected_hosts_learn_of_a_raised_level(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with ActorTestCluster([Cart], hosts=1) as cluster:
+        await cluster.advance(5000)
+        await cluster.kill("replica-1")  # its next epoch is not the cluster's first
+        await cluster.start_replica("replica-1")
+        await cluster.advance(5000)
+        membership, epoch = cluster.hosts["host-1"]._membership, cluster.replicas["replica-1"].leader_epoch
+        streams_ended = membership.runner.connection.streams_ended
+        monkeypatch.setattr(feature_levels, "KNOWN_FEATURE_LEVEL", PRESENT + 1)
+        await cluster.run(epoch.proposer.propose(RaiseFeatureLevel(epoch.number, PRESENT + 1)))
+        await cluster.until(lambda: membership.feature_level == PRESENT + 1)
+        assert membership.runner.connection.streams_ended == streams_ended
