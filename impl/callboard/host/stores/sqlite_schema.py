@@ -44,6 +44,7 @@ CREATE TABLE IF NOT EXISTS callboard_entry (
 CREATE TABLE IF NOT EXISTS callboard_class (
     namespace TEXT NOT NULL, type TEXT NOT NULL, record BLOB NOT NULL, PRIMARY KEY (namespace, type)
 );
+CREATE TABLE IF NOT EXISTS callboard_progress (namespace TEXT PRIMARY KEY, progress INTEGER NOT NULL) WITHOUT ROWID;
 -- A deletion replaces the actor's row. As a trigger, this also works for the hosts of 1.0, which know no entries.
 CREATE TRIGGER IF NOT EXISTS callboard_deleted AFTER INSERT ON callboard_actor WHEN NEW.value IS NULL BEGIN
     DELETE FROM callboard_entry WHERE (namespace, type, id) = (NEW.namespace, NEW.type, NEW.id);
@@ -71,8 +72,10 @@ CREATE TRIGGER callboard_token_required INSTEAD OF INSERT ON callboard_fence_che
 END;
 """  # noqa: S608
 """The counterpart of `postgres_schema`, which explains `callboard_forgotten`."""
-_LACKS_SCHEMA = "SELECT count(*) < 2 FROM sqlite_master WHERE name IN ('callboard_class', 'callboard_store')"
-"""Checks for the newest schema object, and for a table that an operator may have dropped to start over."""
+_LACKS_SCHEMA = (
+    "SELECT count(*) < 3 FROM sqlite_master WHERE name IN ('callboard_class', 'callboard_progress', 'callboard_store')"
+)
+"""Checks for the newest tables, and for a table that an operator may have dropped to start over."""
 _LACKING_ROWIDS = """
 SELECT name, sql FROM sqlite_master
 WHERE name IN ('callboard_actor', 'callboard_reminder') AND sql LIKE '%WITHOUT ROWID'"""
