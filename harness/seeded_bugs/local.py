@@ -11,7 +11,7 @@ from callboard.core.state import deleted_namespaces, slot_membership
 from callboard.core.state.records import ReplicatedState
 from callboard.core.state.slot_records import HighWaterMark
 from callboard.host.common.pacing import Pace
-from callboard.host.stores import postgres
+from callboard.host.stores.postgres_sessions import Session
 from callboard.server.admin import restore
 from callboard.server.leader import epoch
 from callboard.server.metrics import Metrics
@@ -37,7 +37,7 @@ def stalled_disk_blocks_the_loop(patched: pytest.MonkeyPatch) -> None:
 @bug(origin="Temporal #6100: the pool stays on a read-only database", needs=Scope.PROCESSES)
 def pool_stays_on_former_primary(patched: pytest.MonkeyPatch) -> None:
     """Connections to a PostgreSQL server that has become read-only return to the pool."""
-    patched.setattr(postgres._Session, "is_read_only", lambda _self: False)
+    patched.setattr(Session, "is_read_only", lambda _self: False)
 
 
 @bug()

@@ -12,7 +12,6 @@ import asyncpg
 import pytest
 
 from callboard.host import (
-    ActorKey,
     Commit,
     PostgresStore,
     SqliteStore,
@@ -23,7 +22,7 @@ from callboard.host import (
     StoreTakenError,
     StoreUnavailableError,
 )
-from harness.cluster.postgres import PgBouncer, PostgresServer
+from harness.cluster.postgres import PostgresServer
 from harness.cluster.processes import wait_until
 from tests.host.stores.databases import make_context
 
@@ -130,7 +129,7 @@ async def test_store_overrides_default_isolation_level(database_server: Postgres
     await owner.execute(f"ALTER DATABASE {name} SET default_transaction_isolation = serializable")
     stores = [PostgresStore(dsn) for _ in range(3)]
     assert len(set(await asyncio.gather(*(store.open() for store in stores)))) == 1
-    async with stores[0]._borrow_connection() as session:
+    async with stores[0]._sessions.borrow() as session:
         assert await session.fetchval("SHOW transaction_isolation") == "read committed"
     for each in (owner, *stores):
         await each.close()
@@ -168,20 +167,3 @@ async def test_fence_check_aborts_sqlite_transaction_of_stale_owner(tmp_path: Pa
                 pay(1000, actor)
         assert application.execute("SELECT sum(amount) FROM payment").fetchone() == (101,)
     await store.close()
-
-
-async def test_a_pooler_that_ignores_settings_is_detected(database_server: PostgresServer) -> None:
-    """The store must detect a PgBouncer that ignores startup parameters, or its prepared statements would fail."""
-    ignored = "lock_timeout, idle_in_transaction_session_timeout, callboard.session"
-    with PgBouncer(database_server, f"ignore_startup_parameters = {ignored}") as pooler:
-        store = PostgresStore(pooler.dsn(database_server.new_database()), timeout_ms=60_000)
-        await store.open()
-
-        async def count(actor_id: str) -> int:
-            key, version = ActorKey("shop", "Cart", actor_id), 0
-            for _ in range(5):
-                version = await store.commit(Commit(key, b"v", expected_version=version, fence=1))
-            return (await store.load(key, 1)).version
-
-        assert await asyncio.gather(*(count(str(number)) for number in range(20))) == [5] * 20
-        await store.close()

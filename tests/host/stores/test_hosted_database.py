@@ -17,6 +17,7 @@ from callboard.core.state.slot_records import UNFENCED
 from callboard.core.state.store_owners import FAILOVER
 from callboard.host import (
     ActorKey,
+    ActorQuery,
     Commit,
     PostgresStore,
     Reminder,
@@ -75,6 +76,7 @@ async def write_in_every_way(dsn: str) -> None:
     async with open_store(dsn) as store:
         await store.set_ownership("shop", OURS, replaces="")
         await store.save_class("shop", "Cart", b"record", replaces=None)
+        await store.advance_progress("shop", 0)
         await store.load(KEY, 1)
         await store.commit(Commit(KEY, b"v", expected_version=0, fence=1))
         await store.save_reminder(Reminder(KEY, "r", 1, None, b"", "token"), fence=1)
@@ -119,6 +121,35 @@ async def test_schema_is_chosen_through_pooler_and_survives_a_dump(server: Postg
         assert await copy.get_ownership("shop") == OURS
 
 
+@pytest.mark.parametrize("encoding", ["SQL_ASCII", "LATIN1"])
+async def test_new_store_needs_an_encoding_that_holds_every_id(server: PostgresServer, encoding: str) -> None:
+    server.run_sql(f"CREATE DATABASE {encoding} ENCODING '{encoding}' TEMPLATE template0")
+    dsn, actor = server.dsn(encoding.lower()), make_context(1, "é" if encoding == "LATIN1" else "é 東京 🙂")
+    if encoding == "LATIN1":
+        with pytest.raises(StoreUnavailableError, match="has the encoding LATIN1") as raised:
+            await PostgresStore(dsn, timeout_ms=60_000).open()
+        server.run_sql(str(raised.value).partition("use one from: ")[2])
+        await write_in_every_way(server.dsn("name"))
+        admin = await asyncpg.connect(dsn)
+        await admin.execute(postgres_schema.build_migration("created by 1.x"))
+        await admin.execute("COMMENT ON TABLE callboard_store IS 'revision 5'")
+        await admin.close()
+    async with open_store(dsn) as store:
+        await store.commit(Commit(actor.key, b"v", expected_version=0, fence=1))
+        await run_sql(dsn, store.fence_check(actor))
+        assert await store.list_actors(ActorQuery("shop", "Account")) == (actor.actor_id,)
+
+
+@pytest.mark.parametrize("fsync", ["on", "off"])
+async def test_server_without_fsync_is_a_risk(fsync: str) -> None:
+    with PostgresServer(durable=fsync == "on") as server:
+        async with open_store(server.dsn("postgres")) as store:
+            at_start = await store.list_risks()
+            await store.read_identity()
+            assert await store.list_risks() == at_start
+    assert ["fsync=off" in each for each in at_start] == [True] * (fsync == "off")
+
+
 async def test_permission_error_suggests_grant_statement(dsn: str, caplog: pytest.LogCaptureFixture) -> None:
     owner, app = as_role(dsn, "migrator"), as_role(dsn, "app")
     async with open_store(owner):
@@ -154,7 +185,12 @@ async def test_restricted_role_cannot_install_functions(dsn: str) -> None:
 
 @pytest.mark.parametrize(
     ("revision", "lacking"),
-    [(3, "callboard_class, callboard_entry"), (5, "callboard_class"), (postgres_schema.REVISION, "callboard_class")],
+    [
+        (3, "callboard_class, callboard_entry, callboard_progress"),
+        (5, "callboard_class, callboard_progress"),
+        (postgres_schema.REVISION, "callboard_class"),
+        (postgres_schema.REVISION, "callboard_progress"),
+    ],
 )
 async def test_added_tables_get_the_privileges_of_the_store(dsn: str, revision: int, lacking: str) -> None:
     async with open_store(as_role(dsn, "migrator")):
@@ -234,7 +270,7 @@ async def test_commits_are_synchronous(
             "CREATE TABLE commits (level TEXT); CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN\n"
             "INSERT INTO commits VALUES (current_setting('synchronous_commit'));\nRETURN NULL;\nEND $$",
         )
-    for table in ("actor", "class", "floor", "reminder"):
+    for table in ("actor", "class", "floor", "progress", "reminder"):
         trigger = f"AFTER INSERT OR UPDATE ON callboard_{table} INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION note()"
         await run_sql(dsn, f"CREATE CONSTRAINT TRIGGER note {trigger}")
     with ExitStack() as stack:

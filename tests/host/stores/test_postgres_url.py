@@ -109,6 +109,6 @@ async def test_libpq_parameters_work(database_server: PostgresServer) -> None:
     query = "channel_binding=prefer&connect_timeout=60&keepalives=1&application_name=shop&options=-c%20work_mem%3D7MB"
     store = PostgresStore(f"{database_server.new_database()}?{query}", timeout_ms=60_000)
     await store.open()
-    async with store._borrow_connection() as session:
+    async with store._sessions.borrow() as session:
         assert [await session.fetchval(f"SHOW {name}") for name in ("application_name", "work_mem")] == ["shop", "7MB"]
     await store.close()
