@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from callboard.cli.doctor.replica_rules import summarize
 from callboard.cli.doctor.reports import DiagnosticReport, ReplicaReport
+from callboard.cli.doctor.summary import summarize
 from callboard.cli.main import main
 from callboard.consensus.interface import LinkCode, LinkFailure
 from callboard.consensus.pysyncobj_engine.engine import PysyncobjEngine

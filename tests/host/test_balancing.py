@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from callboard.cli.doctor.replica_rules import _check_hot_actors
+from callboard.cli.doctor.namespace_rules import check_hot_actors
 from callboard.cli.doctor.reports import DiagnosticReport
 from callboard.core.state.slot_records import HostNamespace, SlotMove, slot_of
 from callboard.core.state.versions import Policy
@@ -261,7 +261,7 @@ async def test_overloaded_actor_is_reported_but_not_moved() -> None:
         reply = admin_pb2.HandoffReply.FromString(await channel.unary(f"/{ADMIN}/Handoff", b"", timeout_ms=1000))
         await channel.close()
         assert not list_moves(cluster)
-        (finding,) = _check_hot_actors(DiagnosticReport([], handoff=reply))
+        (finding,) = check_hot_actors(DiagnosticReport([], handoff=reply))
         assert f"Actor Worker/{hot} of namespace default is too hot for any host: it uses 0." in finding.what
         samples = cluster.replicas["replica-1"].metrics.registry.get_sample_value
         loads = [

@@ -14,6 +14,7 @@ from click.testing import CliRunner, Result
 
 from callboard.cli.doctor import replica_rules
 from callboard.cli.doctor.reports import DiagnosticReport, Finding
+from callboard.cli.doctor.summary import is_serving
 from callboard.cli.main import main
 from harness.cluster.processes import wait_until
 
@@ -50,9 +51,7 @@ def diagnose(found: DiagnosticReport) -> list[Finding]:
     findings = replica_rules.diagnose(found)
     reworded = [Finding(*(text.replace(MARK, "") for text in astuple(each))) for each in replica_rules.diagnose(other)]
     assert reworded == findings, f"rewording changed {findings} to {reworded}"
-    assert replica_rules.is_serving(other) == replica_rules.is_serving(found), (
-        f"rewording changed is_serving to {replica_rules.is_serving(other)}"
-    )
+    assert is_serving(other) == is_serving(found), f"rewording changed is_serving to {is_serving(other)}"
     return findings
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import time
+import uuid
 from collections.abc import Callable
 from pathlib import Path
 
@@ -78,6 +79,11 @@ namespace_option = click.option(
 )
 output_option = click.option(
     "-o", "--output", type=click.Choice(["table", "json"]), default="table", show_default=True, help="Output format."
+)
+request_id_option = click.option(
+    "--request-id",
+    callback=lambda _context, _option, given: given or uuid.uuid4().hex,
+    help="Idempotency key for retrying a change whose outcome is unknown.  [default: a new id]",
 )
 query_options = stack_decorators(connection_options, output_option)
 """Connection options plus --output."""

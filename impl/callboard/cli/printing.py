@@ -20,6 +20,7 @@ from typing_extensions import override
 
 from callboard.cli.errors import UnknownError
 from callboard.core.durations import format_duration_ms
+from callboard.protos.generated import admin_pb2
 
 NAMES_SHOWN_MAX = 10
 
@@ -97,6 +98,11 @@ def print_reply(reply: Message, output: str, show: Callable[[Console], None]) ->
         click.echo(json.dumps(_unquote_numbers(fields, reply), indent=2))
     else:
         show(make_console())
+
+
+def print_change(reply: admin_pb2.ChangeReply, done: str, output: str) -> None:
+    """Print the reply to a change. `done` describes the change, unless the leader has sent a text of its own."""
+    print_reply(reply, output, lambda console: console.print(reply.text or done))
 
 
 def print_read_result(reply: Message, unconfirmed: str, output: str, show: Callable[[Console], None]) -> None:

@@ -25,8 +25,9 @@ from attrs import evolve
 
 from callboard.cli.doctor import host_rules
 from callboard.cli.doctor.command import _classify_failure
-from callboard.cli.doctor.replica_rules import _guess_id, is_serving, list_recent_events, list_skipped_checks, summarize
+from callboard.cli.doctor.replica_rules import _guess_id
 from callboard.cli.doctor.reports import DiagnosticReport, HostReport, ReplicaReport, Unanswered
+from callboard.cli.doctor.summary import is_serving, list_recent_events, list_skipped_checks, summarize
 from callboard.consensus.interface import LinkCode
 from callboard.core.state.commands import TakeStore
 from callboard.core.state.host_history import FLAPS
@@ -670,7 +671,7 @@ def test_doctor_rule_that_depends_on_message_wording_is_detected(monkeypatch: py
         return "restore" in found.replies["r1"].restore_awaited
 
     reply = admin_pb2.StatusReply(replica_id="r1", restore_awaited="waiting for a restore")
-    monkeypatch.setattr("callboard.cli.doctor.replica_rules._is_closed", match_text)
+    monkeypatch.setattr("callboard.cli.doctor.replica_rules.is_closed", match_text)
     with pytest.raises(AssertionError, match="rewording"):
         diagnose(DiagnosticReport([ReplicaReport("h:1", reply)]))
 

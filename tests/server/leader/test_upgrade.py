@@ -11,8 +11,9 @@ import pytest
 from attrs import evolve
 from structlog.testing import capture_logs
 
-from callboard.cli.doctor.replica_rules import diagnose, summarize
+from callboard.cli.doctor.replica_rules import diagnose
 from callboard.cli.doctor.reports import DiagnosticReport, ReplicaReport
+from callboard.cli.doctor.summary import summarize
 from callboard.consensus.etcd_engine.settings import EtcdSettings
 from callboard.consensus.interface import ProposalError
 from callboard.core.state import feature_levels

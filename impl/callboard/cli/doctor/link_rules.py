@@ -30,6 +30,26 @@ def check_links(found: DiagnosticReport) -> Iterator[Finding]:
             yield from rule(found)
 
 
+def check_separate_clusters(found: DiagnosticReport) -> Iterator[Finding]:
+    """Report replicas of different clusters, unless all have the same peers and a link rule applies."""
+    replies = {f"{each.reply.replica_id} at {each.address}": each.reply for each in found.reports if each.reply}
+    ids = {name: reply.cluster_id for name, reply in sorted(replies.items()) if reply.cluster_id}
+    on_etcd = any(reply.engine_needs for reply in replies.values())
+    groups = {frozenset([one.replica_id, *(peer.replica_id for peer in one.health.peers)]) for one in replies.values()}
+    if len(set(ids.values())) <= 1 or (not on_etcd and len(groups) == 1 and any(check_links(found))):
+        return
+    for name in ids if on_etcd else ():
+        if prefix := replies[name].engine_details.get("prefix"):
+            ids[name] += f" (prefix {prefix})"
+    flags = "--etcd-prefix, and --etcd-endpoints of one etcd" if on_etcd else "--initial-cluster, which names them all"
+    yield Finding(
+        f"The replicas belong to different clusters: {', '.join(f'{name} to {ids[name]}' for name in ids)}.",
+        "If that is intended, as in a resize, give --address the replicas of one cluster only. Otherwise make a backup "
+        f"of each cluster first: all replicas need the same {flags}, and each one that changes its cluster needs an "
+        "empty --data-dir.",
+    )
+
+
 def _check_etcd_contact(found: DiagnosticReport) -> Iterator[Finding]:
     """Report replicas that cannot reach etcd while others can."""
     apart = sorted(name for name, reply in found.replies.items() if reply.engine_unreachable)
