@@ -26,7 +26,7 @@ def started(monkeypatch: pytest.MonkeyPatch) -> list[ServerSettings]:
         return 0
 
     monkeypatch.setattr(serve_module, "run", run)
-    monkeypatch.setattr(serve_module, "configure_logging", lambda *_args, **_options: None)
+    monkeypatch.setattr(serve_module, "start_logging", lambda _flags: None)
     return settings
 
 
@@ -190,7 +190,8 @@ def test_raft_dial_flag_overrides_a_peer_address(started: list[ServerSettings]) 
         (("--disseminate-timeout=8",), "'8' is not a duration"),
         (("--keepalive-time=11s",), "11s is out of range: 1s to 10s is allowed"),
         (("--keepalive-timeout=999ms",), "999ms is out of range"),
-        (("--tls-enabled=perhaps",), "'perhaps' is not true or false"),
+        (("--tls-enabled=perhaps",), "'perhaps' is not a valid boolean"),
+        (("--tls-enabled=",), "--tls-enabled= needs a value"),
         (("--id=z",), "--id z is not in --initial-cluster, which lists dapr-placement-0 by default: list all"),
         (("--initial-cluster=a",), "'a' is not of the form id=host:port"),
         (("--initial-cluster=a=b:1,a=c:2",), "id 'a' appears twice"),

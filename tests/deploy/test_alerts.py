@@ -17,8 +17,9 @@ import pytest
 from attrs import evolve
 from structlog.testing import capture_logs
 
-from callboard.cli.doctor.replica_rules import diagnose, list_skipped_checks
+from callboard.cli.doctor.replica_rules import diagnose
 from callboard.cli.doctor.reports import DiagnosticReport, ReplicaReport
+from callboard.cli.doctor.summary import list_skipped_checks
 from callboard.consensus.etcd_engine import engine as etcd_engine
 from callboard.consensus.etcd_engine.client import EtcdClient
 from callboard.consensus.etcd_engine.errors import EtcdRejected

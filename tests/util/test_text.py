@@ -29,8 +29,8 @@ def test_escaping_keeps_readable_text():
         (format_command("callboard cordon", "web-1", namespace=None), "callboard cordon web-1"),
         (format_command("callboard cordon", "web 1", namespace="a b"), "callboard cordon 'web 1' --namespace 'a b'"),
         (format_command("callboard cordon", "-h", namespace="-n"), "callboard cordon --namespace -n -- -h"),
-        (format_command("", data_dir="=ls"), "--data-dir '=ls'"),
-        (format_command("", after="a\n1"), r"--after $'a\0121'"),
+        (format_command("callboard dev", data_dir="=ls"), "callboard dev --data-dir '=ls'"),
+        (format_command("callboard inspect", "a\n1"), r"callboard inspect $'a\0121'"),
     ],
 )
 def test_commands_are_quoted_only_where_needed(command, expected):

@@ -44,7 +44,8 @@ def main() -> None:
     try:
         os.execvp(command[0], command)  # noqa: S606
     except OSError as error:
-        print(f"callboard: cannot run {command[0]}: {error.strerror}", file=sys.stderr)
+        name = command[0] if command[0].isprintable() else repr(command[0])  # this script cannot import callboard
+        print(f"callboard: cannot run {name}: {error.strerror}", file=sys.stderr)
         sys.exit(CANNOT_RUN[error.errno == errno.ENOENT])
 
 

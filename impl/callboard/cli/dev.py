@@ -6,15 +6,16 @@ The server lives in `callboard.cli.dev_server` and is imported late, so that the
 from __future__ import annotations
 
 import os
-import shlex
 from pathlib import Path
 
 import click
 
 from callboard import __version__
+from callboard.cli.terminal import echo
 from callboard.transport.listener import AddressError, check_can_bind
 from callboard.util.addresses import LOOPBACK
 from callboard.util.stderr import queue_stderr
+from callboard.util.text import quote
 
 PORT = 50005
 CONSOLE_PORT = 8080
@@ -64,8 +65,8 @@ def dev(
     console_port = _find_free_console_port() if console_port is None else console_port
     data_dir = data_dir or _find_state_home() / "callboard" / "dev"
     where = f"at {LOOPBACK}:{port}" if port else "at a free port"
-    then = f", then {shlex.join(command)}" if command else ""
-    click.echo(f"callboard {__version__} is starting a server {where}{then}", err=bool(command))
+    then = f", then {' '.join(map(quote, command))}" if command else ""
+    echo(f"callboard {__version__} is starting a server {where}{then}", err=bool(command))
     from callboard.cli.dev_server import serve
 
     context.exit(serve(port, console_port, data_dir, command))

@@ -1,7 +1,9 @@
-"""Logging to standard error, as human-readable text or JSON lines."""
+"""Logging, as human-readable text or JSON lines."""
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from callboard.cli.terminal import echo
 import logging
 import sys
 import traceback
@@ -9,6 +11,8 @@ from collections import UserString
 from typing import TextIO
 
 import structlog
+
+from callboard.util.text import escape_unprintable, indent_lines
 
 LEVELS = ("debug", "info", "warn", "error", "fatal")
 """The level names accepted by Dapr's --log-level."""
@@ -22,11 +26,6 @@ _NUMBERS = {
 }
 
 
-def _escape(text: str) -> str:
-    """Replace newlines and other control characters with Python escape sequences."""
-    return text if text.isprintable() else "".join(each if each.isprintable() else repr(each)[1:-1] for each in text)
-
-
 def _escape_control_characters(
     _logger: object, _level: str, fields: structlog.typing.EventDict
 ) -> structlog.typing.EventDict:
@@ -37,17 +36,19 @@ def _escape_control_characters(
     shown = {
         name: UserString(value) for name, value in fields.items() if isinstance(value, str) and not value.isprintable()
     }
-    return {**fields, **shown, "event": _escape(str(fields["event"]))}
+    return {**fields, **shown, "event": escape_unprintable(str(fields["event"]))}
 
 
 def _write_traceback(output: TextIO, error: structlog.typing.ExcInfo) -> None:
-    """Write an indented traceback, so that an exception message cannot pose as a log entry."""
-    lines = "".join(traceback.format_exception(*error)).rstrip("\n").split("\n")
-    output.writelines(f"\n  {_escape(line)}" for line in lines)
+    """Write a traceback below its log entry."""
+    output.write("\n" + indent_lines("".join(traceback.format_exception(*error))))
 
 
-def configure_logging(level: str, *, as_json: bool) -> None:
-    """Log to standard error, in one format for callboard and its libraries."""
+def configure_logging(
+    level: str, *, as_json: bool, to_stderr: bool = True, others: Iterable[logging.Handler] = ()
+) -> None:
+    """Log to standard error and the `others`, in one format for callboard and its libraries."""
+    handlers = [*others]
     shared: list[structlog.typing.Processor] = [
         structlog.stdlib.add_log_level,
         structlog.stdlib.add_logger_name,
@@ -59,7 +60,7 @@ def configure_logging(level: str, *, as_json: bool) -> None:
         shared.append(structlog.processors.format_exc_info)
     else:
         console = structlog.dev.ConsoleRenderer(
-            colors=sys.stderr.isatty(), pad_event_to=30, exception_formatter=_write_traceback
+            colors=sys.stderr.isatty() and not handlers, pad_event_to=30, exception_formatter=_write_traceback
         )
         rendering = [_escape_control_characters, console]
     structlog.configure(
@@ -72,15 +73,23 @@ def configure_logging(level: str, *, as_json: bool) -> None:
         logger_factory=structlog.stdlib.LoggerFactory(),
         cache_logger_on_first_use=True,
     )
-    handler = logging.StreamHandler(sys.stderr)
-    handler.setFormatter(
-        structlog.stdlib.ProcessorFormatter(
-            foreign_pre_chain=shared,
-            processors=[structlog.stdlib.ProcessorFormatter.remove_processors_meta, *rendering],
-        )
+    if to_stderr:
+        handlers.append(logging.StreamHandler(sys.stderr))
+    formatter = structlog.stdlib.ProcessorFormatter(
+        foreign_pre_chain=shared, processors=[structlog.stdlib.ProcessorFormatter.remove_processors_meta, *rendering]
     )
+    for handler in handlers:
+        handler.setFormatter(formatter)
     root = logging.getLogger()
-    root.handlers[:] = [handler]
+    root.handlers[:] = handlers
     root.setLevel(_NUMBERS[level])
     for noisy in ("asyncio", "grpc", "aiohttp"):
         logging.getLogger(noisy).setLevel(max(logging.WARNING, _NUMBERS[level]))
+
+
+def report_failure(reason: str, *, as_json: bool) -> None:
+    """Say why the replica exits, in the form that the reader of its output expects."""
+    if as_json:
+        structlog.get_logger(__name__).critical("the replica is exiting", reason=reason)
+    else:
+        echo(f"callboard: error: {reason}", err=True)

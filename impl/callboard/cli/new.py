@@ -8,6 +8,9 @@ from pathlib import Path
 
 import click
 
+from callboard.cli.terminal import echo, fill_template
+from callboard.util.text import format_command
+
 APPLICATION = files("callboard.cli") / "application"
 NAME = "NAME"
 """The placeholder for the application's name in the files."""
@@ -15,7 +18,7 @@ NAME = "NAME"
 NEXT = """\
 Created a sample application in {directory}. Start it with a local server:
 
-  cd {directory}
+  {enter}
   callboard dev -- python app.py    # if a server is running: python app.py
 
 In another terminal, call an actor every second:
@@ -42,4 +45,4 @@ def new(directory: Path) -> None:
             (directory / name).write_text(text.replace(f'"{NAME}"', f'"{directory.name}"'), encoding="utf-8")
     except OSError as error:
         raise click.ClickException(f"cannot write {error.filename or directory}: {error.strerror}") from None
-    click.echo(NEXT.format(directory=directory), nl=False)
+    echo(*fill_template(NEXT, directory=directory, enter=format_command("cd", directory)))

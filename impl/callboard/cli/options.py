@@ -13,8 +13,8 @@ import click
 
 from callboard.cli.admin import AdminClient
 from callboard.cli.errors import RejectedError, UnknownError
-from callboard.cli.printing import warn
-from callboard.cli.types import Addresses, DurationMs, Name, stack_decorators
+from callboard.cli.terminal import warn
+from callboard.cli.types import Addresses, DurationMs, Name, Text, stack_decorators
 from callboard.transport.tls import check_certificate_dates
 from callboard.util.addresses import NAMESPACE_VARIABLE, REPLICA_DEFAULT, REPLICAS_VARIABLE
 
@@ -82,6 +82,7 @@ output_option = click.option(
 )
 request_id_option = click.option(
     "--request-id",
+    type=Text(),
     callback=lambda _context, _option, given: given or uuid.uuid4().hex,
     help="Idempotency key for retrying a change whose outcome is unknown.  [default: a new id]",
 )

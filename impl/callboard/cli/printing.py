@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import json
 import os
 import sys
 import time
@@ -14,19 +13,22 @@ import click
 from google.protobuf.json_format import MessageToDict
 from google.protobuf.message import Message
 from rich import box
-from rich.console import Console
+from rich.console import Console, Group
 from rich.table import Table
+from rich.text import Text
 from typing_extensions import override
 
 from callboard.cli.errors import UnknownError
+from callboard.cli.terminal import print_json, warn
 from callboard.core.durations import format_duration_ms
 from callboard.protos.generated import admin_pb2
+from callboard.util.text import escape_unprintable
 
 NAMES_SHOWN_MAX = 10
 
 
-def build_table(rows: Sequence[Mapping[str, str]]) -> Table:
-    """Build a table from rows keyed by column name, omitting empty columns."""
+def build_table(rows: Sequence[Mapping[str, str | tuple[str, ...]]]) -> Table:
+    """Build a table from rows keyed by column name, omitting empty columns. A tuple is a cell of several lines."""
     columns = [name for name in rows[0] if any(row[name] for row in rows)]
     return _make_table(columns, ([row[name] or "-" for name in columns] for row in rows), box.SIMPLE_HEAD)
 
@@ -36,12 +38,14 @@ def build_facts_table(title: str, value: str, facts: Mapping[str, str]) -> Table
     return _make_table((title, value), facts.items(), None)
 
 
-def _make_table(heading: Iterable[str], rows: Iterable[Iterable[str]], lines: box.Box | None) -> Table:
+def _make_table(
+    heading: Iterable[str], rows: Iterable[Iterable[str | tuple[str, ...]]], lines: box.Box | None
+) -> Table:
     table = Table(box=lines, padding=(0, 1, 0, 0), pad_edge=False, show_edge=False)
     for column in heading:
         table.add_column(column, overflow="fold")  # never truncate a cell
     for row in rows:
-        table.add_row(*row)
+        table.add_row(*(cell if isinstance(cell, str) else Group(*cell) for cell in row))
     return table
 
 
@@ -68,21 +72,21 @@ def format_times(count: int) -> str:
 
 class _Console(Console):
     @override
+    def render_str(self, text: str, **options: Any) -> Text:
+        # rich passes every string through here, whether it is printed directly or in a table.
+        return super().render_str(escape_unprintable(text), **options)
+
+    @override
     def on_broken_pipe(self) -> None:
         # rich would exit with 1, which means "rejected".
         raise BrokenPipeError(errno.EPIPE, os.strerror(errno.EPIPE))
 
 
 def make_console() -> Console:
-    """Return a console for standard output. Markup is disabled because host names may resemble it."""
+    """Return a console for standard output. It escapes control characters, and does not interpret markup."""
     # Do not wrap output that goes to a pipe or file. `sys.stdout` is None if it is closed.
     width = None if sys.stdout and sys.stdout.isatty() else 100_000
     return _Console(width=width, markup=False, emoji=False, highlight=False)
-
-
-def escape_unprintable(text: str) -> str:
-    """Escape control characters so that untrusted text, such as an actor id, cannot control the terminal."""
-    return "".join(each if each.isprintable() else repr(each)[1:-1] for each in text)
 
 
 def format_names(names: Sequence[str]) -> str:
@@ -95,14 +99,14 @@ def print_reply(reply: Message, output: str, show: Callable[[Console], None]) ->
     """Print a reply as JSON, or with `show` as a table."""
     if output == "json":
         fields = MessageToDict(reply, preserving_proto_field_name=True, always_print_fields_with_no_presence=True)
-        click.echo(json.dumps(_unquote_numbers(fields, reply), indent=2))
+        print_json(_unquote_numbers(fields, reply))
     else:
         show(make_console())
 
 
-def print_change(reply: admin_pb2.ChangeReply, done: str, output: str) -> None:
-    """Print the reply to a change. `done` describes the change, unless the leader has sent a text of its own."""
-    print_reply(reply, output, lambda console: console.print(reply.text or done))
+def print_change(reply: admin_pb2.ChangeReply, output: str, *done: str) -> None:
+    """Print the reply to a change. The lines of `done` describe it, unless the leader has sent a text of its own."""
+    print_reply(reply, output, lambda console: console.print(*([reply.text] if reply.text else done), sep="\n"))
 
 
 def print_read_result(reply: Message, unconfirmed: str, output: str, show: Callable[[Console], None]) -> None:
@@ -134,11 +138,6 @@ def to_json_keys(facts: Mapping[str, int | str]) -> dict[str, int | str]:
 def print_facts(title: str, facts: Mapping[str, int | str], output: str) -> None:
     """Print name-value pairs as a table or as JSON."""
     if output == "json":
-        click.echo(json.dumps(to_json_keys(facts)))
+        print_json(to_json_keys(facts), indent=None)
         return
     make_console().print(build_facts_table(title, "", {name: str(value) for name, value in facts.items()}))
-
-
-def warn(text: str) -> None:
-    """Print a warning to standard error, keeping it out of JSON output."""
-    click.echo(f"Warning: {text}", err=True)

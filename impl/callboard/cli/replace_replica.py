@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from callboard.util.files import read_file
 import time
 from collections.abc import Mapping
 from pathlib import Path
@@ -12,10 +13,12 @@ from callboard.cli.admin import AdminClient
 from callboard.cli.errors import RejectedError, UnknownError
 from callboard.cli.files import require_unused, write_durably
 from callboard.cli.options import connection_options
+from callboard.cli.terminal import echo
 from callboard.cli.types import ReplicaId
 from callboard.consensus.interface import EngineError
 from callboard.consensus.pysyncobj_engine.replace import decode_ticket
 from callboard.protos.generated import admin_pb2
+from callboard.util.text import format_command
 
 
 @click.command("replace")
@@ -52,18 +55,18 @@ def replace(replica_id: str, ticket: Path, admin: AdminClient) -> None:
             raise UnknownError(f"{name} has not accepted the ticket: {error.message}. Repeat this command") from None
     _await_quorum(admin.at(*survivors.values()), started)
     pause_s = time.monotonic() - started
-    click.echo(
-        f"{', '.join(survivors)} now reject the old directory of {replica_id}; a quorum was back in {pause_s:.1f} s.\n"
-        f"Move {ticket} to the machine of {replica_id}. Stop {replica_id} if it is running, and run there:\n"
-        f"callboard replica create --data-dir NEW {ticket}\n"
-        f"Then start {replica_id} with NEW."
+    echo(
+        f"{', '.join(survivors)} now reject the old directory of {replica_id}; a quorum was back in {pause_s:.1f} s.",
+        f"Move {ticket} to the machine of {replica_id}. Stop {replica_id} if it is running, and run there:",
+        format_command("callboard replica create --data-dir NEW", ticket),
+        f"Then start {replica_id} with NEW.",
     )
 
 
 def _is_ticket(file: Path) -> bool:
     """Return whether `file` contains a ticket, for example from an interrupted run."""
     try:
-        return file.is_file() and bool(decode_ticket(file.read_text()))
+        return file.is_file() and bool(decode_ticket(read_file(file).decode("utf-8-sig")))
     except (OSError, UnicodeDecodeError, EngineError):
         return False
 

@@ -5,19 +5,19 @@ from __future__ import annotations
 import asyncio
 import os
 import re
-import shlex
 from pathlib import Path
 
 import click
 
 from callboard.cli.errors import RejectedError, UnknownError
-from callboard.cli.printing import escape_unprintable
+from callboard.cli.terminal import echo
 from callboard.cli.types import DurationMs
 from callboard.core.state.store_owners import is_durable
 from callboard.host.common.errors import StoreError
 from callboard.host.stores.base import generate_store_id
 from callboard.host.stores.direct import ChangeUnknownError, StoreSummary, change_store_id, summarize_store
 from callboard.host.stores.postgres_url import DatabaseUrl, parse_url
+from callboard.util.text import quote
 
 query_timeout_option = click.option(
     "--timeout", "timeout_ms", type=DurationMs("1ms", "1h"), default="5s", show_default=True, help="Query timeout."
@@ -81,23 +81,23 @@ def change_id(target: Path | DatabaseUrl, to: str | None, yes: bool, timeout_ms:
         found = asyncio.run(summarize_store(target, timeout_ms))
         _print_plan(found, new_id)
         if new_id == found.id:
-            click.echo("The store already has this id.")
+            echo("The store already has this id.")
             return
-        click.echo("Exclusive namespaces that expect the current id will reject hosts that start\nwith this store.")
+        echo("Exclusive namespaces that expect the current id will reject hosts that start", "with this store.")
         if not yes:
             click.confirm("Change the id?", abort=True)
         asyncio.run(change_store_id(target, found.id, new_id, timeout_ms))
     except ChangeUnknownError as error:
-        raise UnknownError(f"{error}\nThe id may have changed. Repeat the command with --to {new_id}") from None
+        raise UnknownError(str(error), f"The id may have changed. Repeat the command with --to {new_id}") from None
     except StoreError as error:
         raise RejectedError(str(error)) from None
-    click.echo("The id has changed. To undo this, repeat the command with:")
-    click.echo(f"    --to {escape_unprintable(shlex.quote(found.id))}")
+    echo("The id has changed. To undo this, repeat the command with:")
+    echo(f"    --to {quote(found.id)}")
 
 
 def _print_plan(found: StoreSummary, new_id: str) -> None:
     namespaces = ", ".join(found.namespaces) or "none"
     facts = {"store": found.name, "namespaces": namespaces, "current id": found.id, "new id": new_id}
     for name, value in facts.items():
-        click.echo(f"{name:12}{escape_unprintable(value)}")
-    click.echo()
+        echo(f"{name:12}{value}")
+    echo()

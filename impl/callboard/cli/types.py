@@ -17,23 +17,18 @@ Decorator = Callable[[Callable[..., Any]], Callable[..., Any]]
 REPLICA_ID_LENGTH_MAX = 253
 """The DNS name length limit, since replica ids appear in certificates."""
 
-_TRUE = {"1", "t", "true"}
-_FALSE = {"0", "f", "false"}
 
+class Text(click.ParamType[str]):
+    """Text that a request or a store can hold. Unlike a path, it must be UTF-8."""
 
-class GoBoolean(click.ParamType[bool]):
-    """A boolean in the syntax of Go's flag package, as in `--tls-enabled=false`."""
-
-    name = "true|false"
+    name = "text"
 
     @override
-    def convert(self, value: object, param: click.Parameter | None, ctx: click.Context | None) -> bool:
-        if isinstance(value, bool):
-            return value
-        text = str(value).lower()
-        if text not in _TRUE | _FALSE:
-            self.fail(f"{value!r} is not true or false", param, ctx)
-        return text in _TRUE
+    def convert(self, value: object, param: click.Parameter | None, ctx: click.Context | None) -> str:
+        text = str(value)
+        if text.encode(errors="ignore").decode() != text:
+            self.fail(f"{text!r} is not UTF-8", param, ctx)
+        return text
 
 
 class DurationMs(click.ParamType[int]):
@@ -68,7 +63,7 @@ class Label(click.ParamType[tuple[str, str]]):
     def convert(self, value: object, param: click.Parameter | None, ctx: click.Context | None) -> tuple[str, str]:
         if isinstance(value, tuple):
             return value
-        key, separator, text = str(value).partition("=")
+        key, separator, text = Text().convert(value, param, ctx).partition("=")
         if not key or not separator:
             self.fail(f"{value} is not of the form KEY=VALUE", param, ctx)
         return key, text
@@ -117,7 +112,7 @@ class Addresses(click.ParamType[tuple[str, ...]]):
             self.fail(str(error), param, ctx)
 
 
-class Name(click.ParamType[str]):
+class Name(Text):
     """The name of a host, namespace, actor type or actor. With `may_be_blank`, it can consist of whitespace."""
 
     name = "name"
@@ -130,9 +125,7 @@ class Name(click.ParamType[str]):
         text = str(value)
         if not (text if self._may_be_blank else text.strip()):
             self.fail(f"{text!r} is not a valid name", param, ctx)
-        if text.encode(errors="ignore").decode() != text:
-            self.fail(f"{text!r} is not UTF-8", param, ctx)
-        return text
+        return super().convert(text, param, ctx)
 
 
 class ReplicaId(click.ParamType[str]):
@@ -185,6 +178,22 @@ def find_replica_id_problem(text: str) -> str | None:
     if len(text) <= REPLICA_ID_LENGTH_MAX and re.fullmatch(r"[A-Za-z0-9]([A-Za-z0-9._-]*[A-Za-z0-9])?", text):
         return None
     return f"replica id {text!r} is not 1 to {REPLICA_ID_LENGTH_MAX} letters, digits, dots, dashes and underscores"
+
+
+def make_boolean_flag(name: str, *, default: bool, text: str, **attributes: Any) -> Decorator:
+    """Build a boolean flag that also accepts =true and =false."""
+    shown = "true" if default else "false"
+    return click.option(
+        name,
+        is_flag=False,
+        flag_value="true",
+        default=shown,
+        type=click.BOOL,
+        metavar="TRUE|FALSE",
+        help=text,
+        show_default=True,
+        **attributes,
+    )
 
 
 def stack_decorators(*decorators: Decorator) -> Decorator:

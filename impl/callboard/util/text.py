@@ -13,6 +13,11 @@ def escape_unprintable(text: str) -> str:
     return text if text.isprintable() else "".join(each if each.isprintable() else repr(each)[1:-1] for each in text)
 
 
+def indent_lines(text: str) -> str:
+    """Return text of several lines, such as a traceback, escaped and indented: no line can pose as a log entry."""
+    return "\n".join(f"  {escape_unprintable(line)}" for line in text.rstrip("\n").split("\n"))
+
+
 def format_command(command: str, /, *arguments: object, **options: object) -> str:
     """Return a command line that a shell passes on exactly as given. It has only printable characters.
 
@@ -24,13 +29,14 @@ def format_command(command: str, /, *arguments: object, **options: object) -> st
         *arguments: Positional arguments. If one starts with a dash, they come last, after `--`.
         **options: Options, with underscores for dashes. Those that are None are left out.
     """
-    words = [_quote(str(each)) for each in arguments]
-    flags = [f"--{name.replace('_', '-')} {_quote(str(value))}" for name, value in options.items() if value is not None]
+    words = [quote(str(each)) for each in arguments]
+    flags = [f"--{name.replace('_', '-')} {quote(str(value))}" for name, value in options.items() if value is not None]
     looks_like_option = any(str(each).startswith("-") for each in arguments)
-    return " ".join([command, *flags, "--", *words] if looks_like_option else [command, *words, *flags]).lstrip()
+    return " ".join([command, *flags, "--", *words] if looks_like_option else [command, *words, *flags])
 
 
-def _quote(word: str) -> str:
+def quote(word: str) -> str:
+    """Return one word of a command, quoted for a shell if it needs to be. It has only printable characters."""
     if word.isprintable():
         quoted = shlex.quote(word)
         return f"'{word}'" if quoted.startswith("=") else quoted  # zsh expands =name to a program's path

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from callboard.cli.doctor.replica_rules import _check_reported_problems
+from callboard.cli.doctor.namespace_rules import check_reported_problems
 from callboard.cli.doctor.reports import DiagnosticReport, HostReport
 from callboard.host import Actor, OwnedKey, method, owned, persistent
 from callboard.protos.generated import admin_pb2
@@ -95,4 +95,4 @@ async def test_doctor_reads_failing_keys_from_host() -> None:
         await cluster.advance(10_000)
         health = cluster.hosts["host-1"]._health.report()
     report = DiagnosticReport([], hosts=[HostReport("default", "host-1", "", is_member=True, health=health)])
-    assert ["news" in each.what for each in _check_reported_problems(report)] == [True]
+    assert ["news" in each.what for each in check_reported_problems(report)] == [True]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 
@@ -12,6 +11,7 @@ from callboard.core.durations import format_duration_ms
 from callboard.core.state.versions import Policy
 from callboard.protos.generated import admin_pb2
 from callboard.util.addresses import REPLICAS_VARIABLE, is_loopback
+from callboard.util.text import format_command
 
 SMALL_FLEET_MAX = 300
 """Up to this many hosts, the default lease is long enough, and a shorter one is the operator's choice."""
@@ -33,7 +33,7 @@ def check_leases(namespaces: Sequence[admin_pb2.NamespaceStatus]) -> Iterator[Fi
                 f"Namespace {each.name} has a lease of {format_duration_ms(each.settings.lease_ms)}, but the cluster "
                 f"has {hosts:,} hosts. After a replica crash, they may not all reconnect in time.",
                 "A longer lease delays failovers, needs a durable store, and cannot be shortened. To lengthen it:",
-                f"callboard namespace set {shlex.quote(each.name)} --lease {format_duration_ms(wanted_ms)}",
+                format_command("callboard namespace set", each.name, lease=format_duration_ms(wanted_ms)),
             )
 
 

@@ -15,6 +15,7 @@ from callboard.cli.doctor.reports import (
 from callboard.cli.printing import format_names
 from callboard.consensus.interface import LinkCode
 from callboard.protos.generated import admin_pb2
+from callboard.util.text import format_command, quote
 
 DIRECTORY_CODES = frozenset({LinkCode.DIRECTORY_CHANGED, LinkCode.STALE_TICKET})
 
@@ -146,7 +147,7 @@ def _report_isolation(reply: admin_pb2.StatusReply) -> Finding:
             f"The others reject replica {name}: its directory does not match the last `callboard replica replace`.",
             f"If that command was interrupted, repeat it. If it replaced {name}, stop {name}, move its data directory "
             "away, and run on its machine, with the last ticket:",
-            f"callboard replica create --data-dir {data_dir} ticket",
+            f"callboard replica create --data-dir {quote(data_dir)} ticket",
         )
     return Finding(
         f"Replica {name} is running but has no link to any other replica{f' ({reasons})' if reasons else ''}. "
@@ -184,7 +185,7 @@ def _report_lost_directory(found: DiagnosticReport, name: str, *, lost: int, rep
         return Finding(what, f"{wrong_flag} A majority of the replicas cannot be replaced: {restore}.")
     if lost > 1:  # `replica replace` needs all other replicas
         return Finding(what, f"{wrong_flag} If several disks are lost, move the cluster:", "callboard resize --help")
-    replace = f"callboard replica replace {name} ticket"
+    replace = format_command("callboard replica replace", name, "ticket")
     down = format_names([each for each in find_missing_replicas(found) if explain_isolation(found, each) is not None])
     if down:
         remedy = f"{wrong_flag} If its disk was lost, start {down} first: `{replace}` needs all other replicas."
@@ -203,5 +204,5 @@ def _report_lost_directory(found: DiagnosticReport, name: str, *, lost: int, rep
     return Finding(
         f"{what} Its new directory {cause}.",
         f"{first}, and run on its machine:",
-        f"callboard replica create --data-dir {found.replies[name].health.data_dir} ticket",
+        f"callboard replica create --data-dir {quote(found.replies[name].health.data_dir)} ticket",
     )

@@ -17,6 +17,7 @@ from callboard.cli.doctor.reports import (
 from callboard.cli.printing import format_age, format_names, format_times
 from callboard.core.state.versions import Policy
 from callboard.server.hosts.views import UNSERVED_TYPES_MAX
+from callboard.util.text import quote
 
 SERVES = "The cluster is serving:"
 
@@ -180,7 +181,7 @@ def _suggest_salvage(found: DiagnosticReport) -> str:
     _, name, directory = max(left)
     return (
         f" Only if the other disks are permanently lost: stop {name}, save its state with `callboard backup FILE "
-        f"--data-dir {directory}`, and run `callboard restore --take-store FILE` on new replicas."
+        f"--data-dir {quote(directory)}`, and run `callboard restore --take-store FILE` on new replicas."
     )
 
 

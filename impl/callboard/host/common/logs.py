@@ -22,6 +22,7 @@ from callboard.host.common.errors import (
 from callboard.host.common.remote_errors import format_traceback, trim_traceback
 from callboard.util.log_throttle import LogThrottle, RejectionThrottle
 from callboard.util.stderr import write_stderr
+from callboard.util.text import indent_lines
 
 RECORDS_PER_MINUTE = 60
 _NOT_BUGS = (StoreUnavailableError, BrokenActivationError, GrantLostError, StaleFenceError, VersionConflictError)
@@ -40,7 +41,7 @@ class _FieldsLogger(logging.LoggerAdapter[logging.Logger]):
         fields = " ".join(f"{name}={value!r}" for name, value in kwargs.items())
         line = f"{msg}: {fields}" if fields else msg
         if quoted is not None:
-            line += f"\n{format_traceback(quoted)}"
+            line += f"\n{indent_lines(format_traceback(quoted))}"
         return line, {} if attached is None else {"exc_info": (type(attached), attached, trim_traceback(attached))}
 
 
@@ -52,9 +53,9 @@ def get_logger(name: str) -> Any:
 
 
 def _format_exception(record: logging.LogRecord) -> bool:
-    """Give every handler a traceback that is bounded and can be encoded. Formatters reuse `exc_text`."""
+    """Give every handler a traceback that is bounded and escaped. Formatters reuse `exc_text`."""
     if record.exc_info and record.exc_info[1] is not None:
-        record.exc_text = format_traceback(record.exc_info[1])
+        record.exc_text = indent_lines(format_traceback(record.exc_info[1]))
     return True
 
 

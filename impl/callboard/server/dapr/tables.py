@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+from functools import lru_cache
+from collections.abc import Iterable
+from callboard.core.state.sidecar_records import SidecarRecord
+from callboard.core.state.sidecar_membership import MEMBERS_MAX
 from collections.abc import Callable, Mapping
 
 from attrs import frozen
@@ -9,6 +13,11 @@ from attrs import frozen
 from callboard.core.dapr.events import Phase
 from callboard.core.state.sidecar_records import SidecarMember
 from callboard.server.dapr.generated import placement_pb2
+
+_ORDER_OVERHEAD_BYTES = 64
+"""The operation, the version twice, the replication factor, and their tags and lengths."""
+_TYPE_OVERHEAD_BYTES = 13
+"""The tags and lengths of a type's map entry, of its name and of its table."""
 
 
 def encode_update_order(version: int, members: Mapping[str, SidecarMember], replication_factor: int) -> bytes:
@@ -28,6 +37,23 @@ def encode_update_order(version: int, members: Mapping[str, SidecarMember], repl
             tables.entries[actor_type].load_map[host.name].CopyFrom(entry)
     order = placement_pb2.PlacementOrder(operation="update", version=version, tables=tables)
     return order.SerializeToString(deterministic=True)
+
+
+def measure_update_order(hosts: Iterable[SidecarRecord]) -> int:
+    """Return an upper bound on the size of the "update" order for `hosts`, a few bytes per actor type too high.
+
+    Encoding the order would take time for each pair of a host and a type.
+    """
+    types, size = set[str](), _ORDER_OVERHEAD_BYTES
+    for host in hosts:
+        types.update(host.actor_types)
+        size += len(host.actor_types) * _measure_entry(host.name, host.app_id, host.port)
+    return size + sum(len(each.encode()) + _TYPE_OVERHEAD_BYTES for each in types)
+
+
+@lru_cache(MEMBERS_MAX)
+def _measure_entry(name: str, app_id: str, port: int) -> int:
+    return placement_pb2.PlacementTable(load_map={name: placement_pb2.Host(name=name, id=app_id, port=port)}).ByteSize()
 
 
 def encode_bare_order(operation: str, version: int) -> bytes:
