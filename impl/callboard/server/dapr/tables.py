@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable, Mapping
 from functools import lru_cache
-from collections.abc import Iterable
-from callboard.core.state.sidecar_records import SidecarRecord
-from callboard.core.state.sidecar_membership import MEMBERS_MAX
-from collections.abc import Callable, Mapping
 
 from attrs import frozen
 
 from callboard.core.dapr.events import Phase
-from callboard.core.state.sidecar_records import SidecarMember
+from callboard.core.state.sidecar_membership import MEMBERS_MAX
+from callboard.core.state.sidecar_records import SidecarMember, SidecarRecord
 from callboard.server.dapr.generated import placement_pb2
 
 _ORDER_OVERHEAD_BYTES = 64
