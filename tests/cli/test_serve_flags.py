@@ -103,6 +103,24 @@ def test_plaintext_defaults_to_loopback(started: list[ServerSettings]) -> None:
     assert [s.healthz_address for s in started] == ["127.0.0.1", "0.0.0.0"]
 
 
+@pytest.mark.parametrize("program", ["./placement", "/placement"])
+@pytest.mark.parametrize(
+    ("flags", "address", "engine"),
+    [
+        ("", "", "memory"),
+        ("-raft-logstore-path /data", "", "pysyncobj"),
+        ("-inmem-store-enabled=false -listen-address 127.0.0.1", "127.0.0.1", "pysyncobj"),
+        ("-id a -initial-cluster a=a:1,b=b:1,c=c:1 -raft-allow-plaintext", "", "pysyncobj"),
+    ],
+)
+def test_dapr_program_name_selects_dapr_defaults(
+    program: str, flags: str, address: str, engine: str, started: list[ServerSettings]
+) -> None:
+    result = CliRunner().invoke(main, [program, "-port", "50006", *flags.split()])
+    assert result.exit_code == 0, result.output
+    assert (started[0].port, started[0].listen_address, started[0].engine.name) == (50006, address, engine)
+
+
 def test_tls_defaults_to_all_interfaces(started: list[ServerSettings]) -> None:
     files = ("--tls-ca-file=ca", "--tls-cert-file=cert", "--tls-key-file=key")
     assert invoke("--tls-enabled", *files).exit_code == 0
@@ -241,6 +259,6 @@ def test_repeated_or_conflicting_flags_prevent_startup(flags: str, text: str, st
 @pytest.mark.usefixtures("started")
 def test_log_level_is_case_insensitive(monkeypatch: pytest.MonkeyPatch) -> None:
     levels: list[str] = []
-    monkeypatch.setattr(serve_module, "configure_logging", lambda level, **_: levels.append(level))
+    monkeypatch.setattr(serve_module, "start_logging", lambda flags: levels.append(flags["log_level"]))
     assert invoke("--log-level", "DEBUG").exit_code == 0
     assert levels == ["debug"]

@@ -48,8 +48,9 @@ class LogFile(RotatingFileHandler):
     def doRollover(self) -> None:
         file, rotation = Path(self.baseFilename), self._rotation
         old = file.rename(file.with_stem(f"{file.stem}-{dt.datetime.now(dt.UTC):%Y-%m-%dT%H-%M-%S.%f}"))
-        self.stream.close()
-        self.stream = self._open()
+        full, self.stream = self.stream, self._open()
+        assert full is not None
+        full.close()
         if rotation.compresses:
             with old.open("rb") as plain, gzip.open(f"{old}.gz", "wb") as packed:
                 shutil.copyfileobj(plain, packed)

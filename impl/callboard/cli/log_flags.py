@@ -54,8 +54,8 @@ def start_logging(flags: dict[str, Any]) -> None:
     Raises:
         click.UsageError: A log file cannot be opened.
     """
-    limits = (flags[f"log_file_max_{name}"] for name in ("size", "backups", "age"))
-    rotation = Rotation(*limits, compresses=flags["log_file_compression"] == "gzip")
+    size_mb, backups, age_days = (flags[f"log_file_max_{name}"] for name in ("size", "backups", "age"))
+    rotation = Rotation(size_mb, backups, age_days, compresses=flags["log_file_compression"] == "gzip")
     names = {each.strip() for each in (*flags["log_outputs"].split(","), flags["log_file"])} - {""} or {"stderr"}
     files = {Path(each).absolute() for each in names - {"stdout", "stderr"}}
     try:

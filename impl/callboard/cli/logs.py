@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from callboard.cli.terminal import echo
 import logging
 import sys
 import traceback
 from collections import UserString
+from collections.abc import Iterable
 from typing import TextIO
 
 import structlog
 
+from callboard.cli.terminal import echo
 from callboard.util.text import escape_unprintable, indent_lines
 
 LEVELS = ("debug", "info", "warn", "error", "fatal")

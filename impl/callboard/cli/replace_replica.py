@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from callboard.util.files import read_file
 import time
 from collections.abc import Mapping
 from pathlib import Path
@@ -18,6 +17,7 @@ from callboard.cli.types import ReplicaId
 from callboard.consensus.interface import EngineError
 from callboard.consensus.pysyncobj_engine.replace import decode_ticket
 from callboard.protos.generated import admin_pb2
+from callboard.util.files import read_file
 from callboard.util.text import format_command
 
 
