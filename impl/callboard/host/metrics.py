@@ -8,7 +8,8 @@ from contextlib import suppress
 from typing import TypeAlias
 
 from aiohttp import web
-from prometheus_client import CollectorRegistry, generate_latest
+from prometheus_client import CollectorRegistry
+from prometheus_client.aiohttp import make_aiohttp_handler
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
@@ -148,9 +149,6 @@ class HostMetrics(Collector):
         registry = CollectorRegistry()
         registry.register(self)
 
-        async def reply(_request: web.Request) -> web.Response:
-            return web.Response(body=generate_latest(registry), headers={"Content-Type": "text/plain; version=0.0.4"})
-
         async def probe(request: web.Request) -> web.Response:
             if reason := self._failure():
                 return web.Response(status=503, text=f"{reason}\n")
@@ -160,7 +158,7 @@ class HostMetrics(Collector):
 
         port = HttpPort(certificates, connections_max=CONNECTIONS_MAX, probes=True)
         port.router.add_routes(web.get(path, probe) for path in sorted(PROBES))
-        port.router.add_get("/{path:.*}", reply)
+        port.router.add_get("/{path:.*}", make_aiohttp_handler(registry))
         return port
 
 

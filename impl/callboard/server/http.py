@@ -7,6 +7,7 @@ from collections.abc import Collection
 from typing import Protocol
 
 from aiohttp import web
+from prometheus_client.aiohttp import make_aiohttp_handler
 
 from callboard.server.console.web import ConsoleWeb
 from callboard.server.metrics import Metrics
@@ -47,7 +48,7 @@ class AdminHttp:
         own_names: Collection[str] = (),
     ) -> None:
         self._health = health
-        self._metrics = metrics
+        self._serve_metrics = make_aiohttp_handler(metrics.registry)
         self._metadata_enabled = metadata_enabled
         self._health_port = HttpPort(tls, connections_max=CONNECTIONS_MAX, own_names=own_names, probes=True)
         self._metrics_port = HttpPort(tls, connections_max=CONNECTIONS_MAX, own_names=own_names)
@@ -96,9 +97,6 @@ class AdminHttp:
     async def _serve_readyz(self, _request: web.Request) -> web.Response:
         reason = self._health.failure() or self._health.explain_not_ready()
         return web.Response(status=503 if reason else 200, text=f"{reason or 'ok'}\n")
-
-    async def _serve_metrics(self, _request: web.Request) -> web.Response:
-        return web.Response(body=self._metrics.exposition(), headers={"Content-Type": "text/plain; version=0.0.4"})
 
     async def _serve_placement_state(self, _request: web.Request) -> web.Response:
         if not self._metadata_enabled:
