@@ -74,8 +74,7 @@ def _disconnect_after_fork() -> None:
     connect.cache_clear()
 
 
-if hasattr(os, "register_at_fork"):  # not on Windows
-    os.register_at_fork(after_in_child=_disconnect_after_fork)
+os.register_at_fork(after_in_child=_disconnect_after_fork)
 
 
 def report_host(namespace: str, name: str, hello: Hello | None, cluster: tuple[str, ...], tls: TlsFiles | None) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
 import shutil
 import socket
@@ -56,8 +57,6 @@ class PrivateDirectory:
             raise
 
     def _open(self) -> None:
-        import fcntl  # imported late so that actors can be developed on Windows
-
         self._descriptor = os.open(self.path, os.O_RDONLY)
         with suppress(OSError):  # some file systems have no locks
             fcntl.flock(self._descriptor, fcntl.LOCK_SH)  # systemd-tmpfiles skips locked directories

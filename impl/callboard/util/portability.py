@@ -1,14 +1,15 @@
 """The differences between operating systems.
 
-Production runs on Linux, and development also on macOS. Windows can only define actors and test them on virtual time,
-so Unix modules are imported late. Features are detected, so that tests can remove them on Linux.
+Production runs on Linux, and development also on macOS. Features are detected, so that tests can remove them on Linux.
 """
 
 from __future__ import annotations
 
 import errno
+import fcntl
 import os
 import re
+import resource
 import socket
 import sys
 import time
@@ -35,8 +36,6 @@ def can_supervise() -> bool:
 
 def sync(descriptor: int, *, data_only: bool = False) -> None:
     """Make a file or directory durable. `data_only` may skip its timestamps. Raises OSError."""
-    import fcntl
-
     if hasattr(fcntl, "F_FULLFSYNC"):  # on macOS, fsync leaves the data in the drive's cache
         try:
             fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)
@@ -88,8 +87,6 @@ def count_open_files() -> int:
 
 def raise_descriptor_limit() -> int:
     """Raise the soft open file limit as far as the system allows, and return the limit in effect."""
-    import resource
-
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     # macOS starts at 256, and may reject its own hard limit, which is infinite.
     for wanted in (hard, max(soft, _MACOS_OPEN_MAX)):
@@ -101,8 +98,4 @@ def raise_descriptor_limit() -> int:
 
 def descriptor_limit() -> int:
     """Return the current open file limit."""
-    try:
-        import resource
-    except ImportError:  # Windows
-        return 2**30
     return min(resource.getrlimit(resource.RLIMIT_NOFILE)[0], 2**30)

@@ -16,9 +16,6 @@ def start_daemon(name: str, target: Callable[[], None]) -> threading.Thread:
         RuntimeError: The interpreter is shutting down, or the thread limit is reached.
     """
     thread = threading.Thread(target=target, name=name, daemon=True)
-    if not hasattr(signal, "pthread_sigmask"):  # Windows
-        thread.start()
-        return thread
     former = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
     try:
         thread.start()
