@@ -17,7 +17,8 @@ from functools import partial
 from typing import Any, cast
 
 from callboard.transport import Code, StatusError
-from callboard.transport.grpc_transport import GrpcChannel, GrpcTransport
+from callboard.transport.grpc_client import GrpcChannel
+from callboard.transport.grpc_transport import GrpcTransport
 from callboard.util.addresses import parse_host_port
 
 DATA, HEADERS, RESET, SETTINGS, PING, GO_AWAY, WINDOW_UPDATE = 0, 1, 3, 4, 6, 7, 8

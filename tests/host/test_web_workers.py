@@ -22,7 +22,7 @@ from callboard.cli.dependent import wrap_command
 from callboard.host import Host, HostSettings, MemoryStore
 from callboard.server.replica import Replica
 from callboard.testing import ActorTestCluster
-from callboard.transport import grpc_transport, listener
+from callboard.transport import grpc_server, listener
 from harness.cluster.alerts import HOSTS, scrape
 from harness.cluster.processes import REPOSITORY, PortLease
 from harness.tools.docs import extract_blocks
@@ -193,7 +193,7 @@ async def test_worker_skips_a_port_that_is_taken_after_its_check(ip: str, monkey
         if port == 7301:
             rivals.enter_context(socket.create_server((host, port)))
 
-    monkeypatch.setattr(grpc_transport, "check_can_bind", check_with_rival)
+    monkeypatch.setattr(grpc_server, "check_can_bind", check_with_rival)
     with ExitStack() as rivals:
         async with run_replica() as replica, make_worker(replica, f"{ip}:7301-7302", MemoryStore()) as host:
             assert host.address == f"{ip}:7302"

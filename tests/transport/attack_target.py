@@ -22,7 +22,7 @@ from callboard.cli.logs import configure_logging
 from callboard.host import HostSettings, MemoryStore
 from callboard.server.replica import Replica
 from callboard.server.settings import HostServiceSettings
-from callboard.transport import grpc_transport, http, tls_terminator
+from callboard.transport import grpc_server, http, tls_terminator
 from callboard.transport.identity import ClientIdentity, HostIdentity
 from callboard.util.log_throttle import RejectionThrottle
 from harness.cluster.certificates import CertificateAuthority, replica_identity
@@ -53,8 +53,8 @@ async def open_ports(
     with pytest.MonkeyPatch.context() as patched:
         patched.setattr(tls_terminator, "HANDSHAKE_S", timeout_ms / 1000)
         patched.setattr(http, "CONNECTION_S", timeout_ms / 1000)
-        patched.setattr(grpc_transport, "HANDSHAKE_MS", timeout_ms)
-        patched.setattr(grpc_transport, "IDLE_MS", timeout_ms)
+        patched.setattr(grpc_server, "HANDSHAKE_MS", timeout_ms)
+        patched.setattr(grpc_server, "IDLE_MS", timeout_ms)
         settings = evolve(
             memory_settings(round_timeout_ms=timeout_ms),
             tls=None if ca is None else ca.write(directory / "replica", replica_identity("r1")),

@@ -30,7 +30,8 @@ from callboard.protos.generated import actors_pb2, admin_pb2, console_pb2, host_
 from callboard.server.leader_address import LeaderEndpoint
 from callboard.server.replica import Replica
 from callboard.transport import Code, ServerCall, ServerLimits, Service, Status, StatusError
-from callboard.transport.grpc_transport import GrpcChannel, GrpcTransport
+from callboard.transport.grpc_client import GrpcChannel
+from callboard.transport.grpc_transport import GrpcTransport
 from callboard.transport.identity import (
     ANY_REPLICA,
     ClientIdentity,

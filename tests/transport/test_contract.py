@@ -28,7 +28,7 @@ from callboard.transport import (
     StreamCall,
     StreamMethod,
     UnaryMethod,
-    grpc_transport,
+    grpc_client,
 )
 from callboard.transport.grpc_transport import GrpcTransport
 from callboard.transport.identity import ANY_REPLICA, HostIdentity, ReplicaIdentity
@@ -434,7 +434,7 @@ async def test_calls_without_a_server_are_definitely_not_sent(world: World) -> N
 
 async def test_calls_wait_for_a_server_that_has_not_started(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(network, "CONNECT_MS", 100)
-    monkeypatch.setattr(grpc_transport, "CONNECT_MS", 100)
+    monkeypatch.setattr(grpc_client, "CONNECT_MS", 100)
 
     async def greet(call: ServerCall) -> Status:
         await call.write(b"hello")
@@ -537,8 +537,8 @@ async def test_a_server_refuses_connections_above_its_limit(world: World) -> Non
 
 async def test_a_client_has_a_limit_of_open_calls(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(network, "CALLS_MAX", 2)
-    monkeypatch.setattr(grpc_transport, "STREAMS_PER_CONNECTION", 1)
-    monkeypatch.setattr(grpc_transport, "CONNECTIONS_MAX", 2)
+    monkeypatch.setattr(grpc_client, "STREAMS_PER_CONNECTION", 1)
+    monkeypatch.setattr(grpc_client, "CONNECTIONS_MAX", 2)
     async with serving(world, unary={"Echo": echo}, streams={"Endless": Endless().stream}) as channel:
         streams = [channel.stream("/S/Endless") for _ in range(2)]
         with pytest.raises(StatusError) as rejected:

@@ -24,8 +24,9 @@ from callboard.transport import (
     Service,
     Status,
     StatusError,
+    grpc_client,
     grpc_factories,
-    grpc_transport,
+    grpc_server,
     tls,
 )
 from callboard.transport.grpc_transport import GrpcTransport
@@ -143,7 +144,7 @@ async def test_failed_call_leaks_no_tasks() -> None:
 async def test_replaced_connections_do_not_count_toward_limit(
     loss: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(grpc_transport, "CONNECTIONS_MAX", 2)
+    monkeypatch.setattr(grpc_client, "CONNECTIONS_MAX", 2)
     monkeypatch.setattr(tls, "POLL_INTERVAL_S", 0)
     ca = CertificateAuthority()
     own, theirs = (CertificateReloader(ca.write(tmp_path / name, replica_identity(name))) for name in "ab")
@@ -162,7 +163,7 @@ async def test_replaced_connections_do_not_count_toward_limit(
 
 
 async def test_streams_above_connection_limit_wait(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(grpc_transport, "STREAMS_PER_CONNECTION_MAX", 2)
+    monkeypatch.setattr(grpc_server, "STREAMS_PER_CONNECTION_MAX", 2)
     running = list[ServerCall]()
 
     async def count(call: ServerCall) -> Status:
@@ -200,8 +201,8 @@ async def test_rejected_connection_is_discarded(tmp_path: Path) -> None:
     )
     await server.start()
     channel = GrpcTransport().dial(f"127.0.0.1:{server.port}", message_bytes=1000, certificates=expired)
-    text = grpc_transport.NO_CONNECTION
-    while text == grpc_transport.NO_CONNECTION:  # a busy machine needs longer for the handshakes
+    text = grpc_client.NO_CONNECTION
+    while text == grpc_client.NO_CONNECTION:  # a busy machine needs longer for the handshakes
         with pytest.raises(StatusError) as rejected:
             await channel.unary("/test.Echo/Say", b"", timeout_ms=60_000)
         text = rejected.value.text
@@ -232,13 +233,13 @@ async def test_private_grpc_attributes_exist() -> None:
     async with grpc_factories.insecure_channel("127.0.0.1:1") as channel:
         call: Any = channel.stream_stream("/S/Any")()
         assert hasattr(call._cython_call, "set_internal_error")
-        grpc_transport.apply_stream_workarounds(call)
+        grpc_client.apply_stream_workarounds(call)
         assert call.cancel()
         assert call._metadata_sent.is_set()
 
 
 def test_workarounds_tolerate_missing_attributes() -> None:
-    grpc_transport.apply_stream_workarounds(object())
+    grpc_client.apply_stream_workarounds(object())
 
 
 @pytest.mark.parametrize("has_private_modules", [True, False])

@@ -26,7 +26,8 @@ from callboard.transport import (
     Service,
     Status,
     StatusError,
-    grpc_transport,
+    grpc_client,
+    grpc_server,
     private_files,
     tunnels,
 )
@@ -92,7 +93,8 @@ async def call(port: int, certificates: CertificateReloader | None, *messages: b
 async def test_stream_survives_a_blocked_loop(own: CertificateReloader, monkeypatch: pytest.MonkeyPatch) -> None:
     """A stream must stay open while the client's event loop is blocked for longer than the keepalive timeout."""
     # Either end would disconnect after 4 s of unanswered pings, and the client blocks its loop for 6 s.
-    monkeypatch.setattr(grpc_transport, "KEEPALIVE_S", 2)
+    for module in (grpc_client, grpc_server):
+        monkeypatch.setattr(module, "KEEPALIVE_S", 2)
 
     async def pause_between_calls(port: int) -> None:
         async with dial(port, own) as channel:

@@ -19,7 +19,7 @@ import click
 
 from callboard.protos.generated import admin_pb2
 from callboard.transport import StatusError
-from callboard.transport.grpc_transport import GrpcChannel
+from callboard.transport.grpc_client import GrpcChannel
 from callboard.transport.tls import CertificateReloader, TlsFiles
 from callboard.util.addresses import TLS_VARIABLES, join_host_port
 from harness.cluster.postgres import find_postgres

@@ -42,7 +42,7 @@ from callboard.server.replica import Replica
 from callboard.server.settings import HostServiceSettings
 from callboard.system import System, SystemClock
 from callboard.transport import Code, ConnectFailure, StatusError
-from callboard.transport.grpc_transport import NO_CONNECTION, GrpcChannel
+from callboard.transport.grpc_client import NO_CONNECTION, GrpcChannel
 from callboard.transport.identity import HostIdentity, OperatorIdentity
 from callboard.version import VERSION
 from harness.cluster.alerts import find_firing

@@ -24,7 +24,8 @@ from callboard.host import (
     persistent,
 )
 from callboard.testing import ActorTestCluster
-from callboard.transport import grpc_transport
+from callboard.transport import grpc_client, grpc_server
+from callboard.transport.grpc_common import keepalive_options
 from callboard.util.addresses import parse_host_port
 from harness.cluster.processes import DEADLINE_S
 from tests.properties.reference.faulty_link import FaultyLink
@@ -346,10 +347,10 @@ asyncio.run(read())
 
 @pytest.fixture
 def short_keepalives(monkeypatch: pytest.MonkeyPatch) -> None:
-    original = grpc_transport._keepalive_options
-    monkeypatch.setattr(
-        grpc_transport, "_keepalive_options", lambda idle_ms, timeout_ms: original(idle_ms // 10, timeout_ms // 4)
-    )
+    for module in (grpc_client, grpc_server):
+        monkeypatch.setattr(
+            module, "keepalive_options", lambda idle_ms, timeout_ms: keepalive_options(idle_ms // 10, timeout_ms // 4)
+        )
 
 
 @pytest.mark.slow

@@ -14,7 +14,7 @@ import pytest
 from callboard.consensus.etcd_engine.client import EtcdClient
 from callboard.consensus.etcd_engine.errors import EtcdRejected, EtcdUnreachable
 from callboard.consensus.interface import NotApplied, ProposalError, ReadFailed
-from callboard.transport import OK, ServerCall, Service, Status, StatusError, grpc_transport
+from callboard.transport import OK, ServerCall, Service, Status, StatusError, grpc_client
 from callboard.transport.identity import HostIdentity
 from callboard.transport.tls import CertificateReloader
 from harness.cluster.certificates import CertificateAuthority, replica_identity
@@ -53,11 +53,11 @@ class GrpcAdapter(TcpAdapter):
             self.client_tls = CertificateReloader(authority.write(tls_directory / "client", HostIdentity("shop", "a")))
 
     async def open(self, stack: AsyncExitStack) -> None:
-        stack.enter_context(pytest.MonkeyPatch.context()).setattr(grpc_transport, "CONNECT_MS", LONG_MS)
+        stack.enter_context(pytest.MonkeyPatch.context()).setattr(grpc_client, "CONNECT_MS", LONG_MS)
         service = Service("S", {"Echo": echo}, streams={"Stream": echo_stream}, callers=(HostIdentity,))
         server = await stack.enter_async_context(run_server(service, certificates=self.server_tls))
         address = await self.start_proxy(stack, server.port)
-        self.channel = grpc_transport.GrpcChannel(address, message_bytes=1000, certificates=self.client_tls)
+        self.channel = grpc_client.GrpcChannel(address, message_bytes=1000, certificates=self.client_tls)
 
     async def close(self) -> None:
         await self.channel.close()

@@ -9,7 +9,7 @@ import pytest
 from callboard.core.dapr.events import Phase
 from callboard.server.dapr.stream import WRITE_PATIENCE_S, WRITING_MAX, OrderWindow, SidecarStream
 from callboard.server.dapr.tables import OutgoingOrder
-from callboard.transport import grpc_transport
+from callboard.transport import grpc_server
 from harness.cluster.processes import DEADLINE_S
 from harness.dapr.fleet import Fleet
 from tests.support.replicas import make_report, memory_settings, run_replica
@@ -17,17 +17,17 @@ from tests.support.replicas import make_report, memory_settings, run_replica
 
 @pytest.mark.slow
 async def test_round_writes_to_few_sidecars_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    write = grpc_transport._ServerCall.write
+    write = grpc_server._ServerCall.write
     writing = peak = 0
 
-    async def count_write(call: grpc_transport._ServerCall, message: bytes) -> None:
+    async def count_write(call: grpc_server._ServerCall, message: bytes) -> None:
         nonlocal writing, peak
         writing += 1
         peak = max(peak, writing)
         await write(call, message)
         writing -= 1
 
-    monkeypatch.setattr(grpc_transport._ServerCall, "write", count_write)
+    monkeypatch.setattr(grpc_server._ServerCall, "write", count_write)
     monkeypatch.setattr("callboard.server.dapr.stream.WRITE_PATIENCE_S", DEADLINE_S)
     async with run_replica(memory_settings(round_timeout_ms=60_000)) as replica:
         fleet = Fleet([f"127.0.0.1:{replica.grpc_port}"], lambda _number: ("Cart",))

@@ -19,7 +19,8 @@ from callboard.server.hosts.stream import HostSender, RelayedRoute
 from callboard.server.settings import HostServiceSettings
 from callboard.testing import ActorTestCluster
 from callboard.transport import Code, Status, StreamCall
-from callboard.transport.grpc_transport import STREAMS_PER_CONNECTION_MAX, GrpcTransport
+from callboard.transport.grpc_server import STREAMS_PER_CONNECTION_MAX
+from callboard.transport.grpc_transport import GrpcTransport
 from harness.cluster.processes import open_channel
 from tests.support.cart import Cart
 from tests.support.replicas import LONG_TIMEOUTS, memory_settings, open_stream, run_replica, until
