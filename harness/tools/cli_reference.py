@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator
 
 import click
 
-from callboard.cli.main import MODULES, load_command, main
+from callboard.cli.main import COMMANDS, load_command, main
 from harness.tools.documents import format_markdown_table
 
 CODE = re.compile(r"`([^`]+)`|((?<![\w-])--[a-z][\w-]*|\$?CALLBOARD_[\w<>]+)")
@@ -18,7 +18,7 @@ CODE = re.compile(r"`([^`]+)`|((?<![\w-])--[a-z][\w-]*|\$?CALLBOARD_[\w<>]+)")
 
 def load_commands() -> dict[str, click.Command]:
     """Return all commands by their names, such as "status", "namespace" and "namespace list"."""
-    commands = {name: load_command(name) for name in MODULES}
+    commands = {name: load_command(name) for name in COMMANDS}
     for name, group in list(commands.items()):
         commands |= {f"{name} {word}": inner for word, inner in getattr(group, "commands", {}).items()}
     return commands

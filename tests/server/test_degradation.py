@@ -7,8 +7,8 @@ import asyncio
 import pytest
 
 from callboard.cli.doctor.reports import DiagnosticReport, ReplicaReport
+from callboard.protos.admin import Degradation
 from callboard.protos.generated import admin_pb2
-from callboard.server.degradation import Degradation
 from callboard.server.hosts.admission import BATCH_INTERVAL_S, BATCH_SIZE, AdmissionQueue
 from callboard.testing import ActorTestCluster
 from harness.simulation.starvation import StarvedCluster

@@ -1,4 +1,4 @@
-"""Host-related flags for `callboard serve`, including the timing flags shared with `callboard namespace create`."""
+"""Host-related flags for `callboard serve`."""
 
 from __future__ import annotations
 
@@ -6,37 +6,11 @@ from typing import Any
 
 import click
 
-from callboard.cli.types import Decorator, DurationMs, NamedAddresses, stack_decorators
-from callboard.core.durations import format_duration_ms
+from callboard.cli.timing_flags import TIMES, make_time_flags
+from callboard.cli.types import NamedAddresses, stack_decorators
 from callboard.core.state.slot_records import SLOT_BITS_DEFAULT, SLOT_BITS_MAX, SLOT_BITS_MIN, HandoffSettings
 from callboard.server.settings import HostServiceSettings
 from callboard.util.addresses import join_host_port
-
-TIMES = {
-    "lease": "How long a host may serve after its last renewal.",
-    "drain": "How long running turns may continue before an expiring lease cancels them.",
-    "margin": "How long cancelled turns have to exit. Drain and margin form the last part of the lease.",
-    "tick": "How long the leader batches renewals before replying.",
-    "failure-timeout": "How long a host may be silent before the leader removes it.",
-}
-"""Help text for each timing flag. --lease sets `HandoffSettings.lease_ms`, and so on."""
-
-
-def make_time_flags(defaults: HandoffSettings | None = None) -> Decorator:
-    """Build one flag per entry of `TIMES`. Without `defaults`, an omitted flag is 0."""
-    flags = []
-    for name, text in TIMES.items():
-        field = f"{name.replace('-', '_')}_ms"
-        default = 0 if defaults is None else format_duration_ms(getattr(defaults, field))
-        shown = defaults is not None
-        help_text = f"{text} Only for new namespaces." if shown else text
-        flags.append(
-            click.option(
-                f"--{name}", field, type=DurationMs("1ms"), default=default, show_default=shown, help=help_text
-            )
-        )
-    return stack_decorators(*flags)
-
 
 HOST_FLAGS = stack_decorators(
     make_time_flags(HandoffSettings()),

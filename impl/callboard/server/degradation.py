@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from enum import StrEnum
 
 from callboard.core.hosts.leases import renew_every_ms
+from callboard.protos.admin import Degradation
 from callboard.server.group import GroupView
 from callboard.server.hosts.admission import AdmissionQueue
 from callboard.server.logs import get_logger
@@ -15,13 +15,6 @@ from callboard.server.settings import HostServiceSettings
 log = get_logger(__name__)
 
 ADMISSION_DELAY_MAX_S = 1.0
-
-
-class Degradation(StrEnum):
-    """A condition that delays or blocks service to hosts. The values are metric labels."""
-
-    NO_QUORUM = "no_quorum"
-    ADMISSIONS_THROTTLED = "admissions_throttled"
 
 
 class DegradationMonitor:

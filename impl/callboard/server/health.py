@@ -14,8 +14,9 @@ from prometheus_client.registry import Collector
 from callboard.consensus.interface import Engine, EngineStatus, LinkFailure
 from callboard.core.fitness import Condition
 from callboard.core.state.commands import ConfirmEpoch, StartEpoch
+from callboard.protos.admin import Degradation
 from callboard.protos.generated import admin_pb2
-from callboard.server.degradation import Degradation, DegradationMonitor
+from callboard.server.degradation import DegradationMonitor
 from callboard.server.failing_work import FailingWork
 from callboard.server.group import GroupView
 from callboard.server.hosts.stream import LeaderContact

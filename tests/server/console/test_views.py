@@ -15,12 +15,12 @@ from callboard.core.hosts.views import LeaseState, PendingHandoff
 from callboard.core.state.commands import CommitHostBatch, Removal
 from callboard.core.state.slot_records import Cause, HandoffSettings, HostRecord
 from callboard.core.state.versions import Policy
+from callboard.protos.admin import list_recent_losses
 from callboard.protos.generated import admin_pb2
 from callboard.server.console import view
 from callboard.server.console.service import VIEW_MS
 from callboard.server.console.web import ConsoleWeb
 from callboard.server.hosts import views
-from callboard.server.hosts.history import list_recent_losses
 from callboard.server.replica import Replica
 from callboard.server.requests import decode_message
 from callboard.testing.virtual_time import advance

@@ -16,7 +16,7 @@ from callboard.cli.doctor.reports import (
 )
 from callboard.cli.printing import format_age, format_names, format_times
 from callboard.core.state.versions import Policy
-from callboard.server.hosts.views import UNSERVED_TYPES_MAX
+from callboard.protos.admin import UNSERVED_TYPES_MAX
 from callboard.util.text import quote
 
 SERVES = "The cluster is serving:"

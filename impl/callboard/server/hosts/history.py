@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 
-from callboard.core.state.host_history import LOSSES, RECENT_S, find_recent_loss, list_recent_departures
+from callboard.core.state.host_history import LOSSES, find_recent_loss, list_recent_departures
 from callboard.core.state.slot_records import Cause, HostNamespace, describe_fault
+from callboard.protos.admin import get_machine
 from callboard.protos.convert import build_description
 from callboard.protos.generated import admin_pb2
 from callboard.server.logs import get_logger
@@ -107,36 +108,9 @@ def _find_replaced(namespace: HostNamespace) -> set[str]:
     vacancies, replaced = defaultdict[tuple[str, int], list[str]](list), set()
     for _, is_departure, _, name in sorted(events):
         known = namespace.history[name]
-        vacant = vacancies[_get_machine(known.address), known.types_checksum]
+        vacant = vacancies[get_machine(known.address), known.types_checksum]
         if is_departure:
             vacant.append(name)
         elif vacant:
             replaced.add(vacant.pop())
     return replaced
-
-
-def _get_machine(address: str) -> str:
-    return address.rpartition(":")[0]
-
-
-def was_replaced(host: admin_pb2.HostDepartures) -> bool:
-    """Return whether the host was lost, and one with another name has taken its place."""
-    return not host.is_member and not host.has_vanished and host.departures[-1].is_loss
-
-
-def group_replaced_hosts(
-    hosts: Iterable[admin_pb2.HostDepartures],
-) -> dict[tuple[str, str], list[admin_pb2.HostDepartures]]:
-    """Group the hosts that were lost within RECENT_S and replaced, by namespace and machine, the latest first."""
-    groups = defaultdict(list)
-    for host in sorted(filter(was_replaced, hosts), key=lambda each: each.departures[-1].ago_s):
-        if list_recent_losses(host):
-            groups[host.namespace, _get_machine(host.address)].append(host)
-    return groups
-
-
-def list_recent_losses(host: admin_pb2.HostDepartures) -> list[admin_pb2.Departure]:
-    """Return the host's unplanned departures within RECENT_S, unless an operator has since removed it."""
-    if host.departures[-1].cause == Cause.REMOVED:
-        return []
-    return [each for each in host.departures if each.is_loss and each.ago_s < RECENT_S]
