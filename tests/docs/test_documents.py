@@ -132,25 +132,9 @@ def names_tests(cell: str) -> bool:
     )
 
 
-def count_code_lines(link: str) -> int:
-    """Return the lines of Python and TLA+ in a file, a directory, or the directory that a README describes."""
-    target = REPOSITORY / link.removesuffix("README.md")
-    files = [path for path in (target, *target.rglob("*")) if path.suffix in {".py", ".tla"}]
-    return sum(path.read_text(encoding="utf-8").count("\n") for path in files)
-
-
-@pytest.mark.parametrize("headings", ["File | Lines | What it shows", "Directory | Lines | Contents"])
-def test_the_sizes_in_the_readme_are_about_right(headings: str) -> None:
-    rows = read_rows("README.md", headings)
-    assert rows
-    for links, lines, _ in rows:
-        counted = sum(map(count_code_lines, LINK.findall(links)))
-        assert int(lines.replace(",", "")) == pytest.approx(counted, rel=0.15), links
-
-
 def test_the_reading_order_names_what_its_files_contain() -> None:
-    for link, _, description in read_rows("README.md", "File | Lines | What it shows"):
-        text = (REPOSITORY / LINK.findall(link)[0]).read_text(encoding="utf-8")
+    for link, description in read_rows("spec/guide/code-tour.md", "File | What it shows"):
+        text = (REPOSITORY / "spec/guide" / LINK.findall(link)[0]).read_text(encoding="utf-8")
         names = [name for name in CODE.findall(description) if not name.startswith("make ")]
         assert names, link
         assert [name for name in names if name not in text] == [], link

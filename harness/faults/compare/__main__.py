@@ -28,14 +28,15 @@ from harness.tools.documents import write_section
 
 OUTPUT = REPOSITORY / ".build" / "compare"
 PUBLISHED_RESULTS = Path(__file__).with_name("published.json")
+PUBLISHED_PAGE = REPOSITORY / "spec/guide/concepts.md"
 PUBLISHED_CHART = REPOSITORY / "spec/guide/pictures/compare.svg"
 
 
 def publish_results(results: Sequence[Result]) -> None:
-    """Replace the README's table and chart, and the data behind them."""
+    """Replace the guide's table and chart, and the data behind them."""
     PUBLISHED_RESULTS.write_bytes(msgspec.json.encode(results) + b"\n")
     PUBLISHED_CHART.write_text(draw_chart(results))
-    write_section(REPOSITORY / "README.md", "<!-- compare -->", "<!-- end -->", format_markdown(results))
+    write_section(PUBLISHED_PAGE, "<!-- compare -->", "<!-- end -->", format_markdown(results))
 
 
 def link_counterexamples(results: Sequence[Result]) -> None:
@@ -53,7 +54,7 @@ def link_counterexamples(results: Sequence[Result]) -> None:
 
 @click.command(help=__doc__)
 @placement_option
-@click.option("--publish", is_flag=True, help="Also replace the table and the chart in README.md.")
+@click.option("--publish", is_flag=True, help="Also replace the table and the chart in the guide.")
 def main(*, placement: Path | None, publish: bool) -> None:
     """Measure each target, then report."""
     if placement is None:

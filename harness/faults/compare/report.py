@@ -61,12 +61,12 @@ def make_table(results: Sequence[Result]) -> Table:
 
 
 def format_markdown(results: Sequence[Result]) -> str:
-    """Return the table for the top-level README, where each anomaly links to the description of its counterexample."""
+    """Return the table for the guide, where each anomaly links to the description of its counterexample."""
     suite, rows = load_suite(REPOSITORY / "tla"), []
     for result, cells in _iter_rows(results):
         if result.duplicated_ids and result.counterexample:
             page = suite.config(result.counterexample).source.with_name("README.md").relative_to(REPOSITORY)
-            cells[2] = f'[{cells[2]}]({page} "{result.counterexample}")'
+            cells[2] = f'[{cells[2]}](../../{page} "{result.counterexample}")'
         rows.append(cells)
     return format_markdown_table(HEADINGS, rows, words=2)
 

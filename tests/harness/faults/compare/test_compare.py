@@ -1,4 +1,4 @@
-"""Tests the measurements of `make compare`, and that the README matches the published results."""
+"""Tests the measurements of `make compare`, and that the guide matches the published results."""
 
 from __future__ import annotations
 
@@ -11,8 +11,7 @@ from attrs import evolve
 
 from callboard.core.state.versions import Policy
 from harness.checkers.history import Fault, Note
-from harness.cluster.processes import REPOSITORY
-from harness.faults.compare.__main__ import PUBLISHED_CHART, PUBLISHED_RESULTS
+from harness.faults.compare.__main__ import PUBLISHED_CHART, PUBLISHED_PAGE, PUBLISHED_RESULTS
 from harness.faults.compare.experiment import run_experiment
 from harness.faults.compare.report import draw_chart, format_markdown
 from harness.faults.compare.results import Result, find_agreement, has_takeover, measure
@@ -81,9 +80,9 @@ def test_each_allowed_anomaly_has_an_explained_counterexample() -> None:
 
 
 @pytest.mark.slow
-def test_the_readme_shows_the_published_run() -> None:
+def test_the_guide_shows_the_published_run() -> None:
     results = msgspec.json.decode(PUBLISHED_RESULTS.read_bytes(), type=list[Result])
-    assert format_markdown(results) in (REPOSITORY / "README.md").read_text()
+    assert format_markdown(results) in PUBLISHED_PAGE.read_text()
     assert draw_chart(results) == PUBLISHED_CHART.read_text()
 
 
