@@ -136,6 +136,7 @@ def blank(text: str, *, strings: bool = True) -> str:
         end, depth = found.end(), int(found[0] == "(*")
         while depth and (bracket := _COMMENT_BRACKET.search(text, end)):
             end, depth = bracket.end(), depth + (1 if bracket[0] == "(*" else -1)
+        end = len(text) if depth else end
         part = text[found.start() : end]
         parts.append(part if part[0] == '"' and not strings else re.sub(r"[^\n]", " ", part))
     return "".join(parts) + text[end:]

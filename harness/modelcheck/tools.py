@@ -119,4 +119,4 @@ def _sha256(path: Path) -> str:
 
 def read_text(path: Path) -> str:
     """Read a TLC input or output file, tolerating invalid UTF-8 as TLC does."""
-    return path.read_text(encoding="utf-8", errors="replace")
+    return path.read_text(encoding="utf-8-sig", errors="replace")

@@ -6,4 +6,8 @@
 EXTENDS MCRetainedActors
 
 OnlyFirstOwnerFails == \A h \in Hosts \ {owner[1]} : (alive[h] /\ h \in members)
+
+\* Must be reachable: otherwise SingleActivation could hold because no slot moves twice, or no actor is retained.
+NeverServedAfterTwoMoves ==
+    \A g, h \in Hosts : ~(g # h /\ since[2] = 2 /\ grant[g]["actor"] # 0 /\ grant[h]["rest"] > 2)
 =============================================================================

@@ -214,6 +214,52 @@ def test_a_model_with_a_misspelled_constant_does_not_pass(tmp_path: Path) -> Non
 
 
 @pytest.mark.slow
+def test_actions_that_never_ran_are_named(tmp_path: Path) -> None:
+    model = r"""Init == x = {0}
+Grow == x = {0} /\ x' = {0, 1}
+Dead(n) == x = {} /\ x' = {n}
+Take(m) == m = 1 /\ x' = {0}
+Drop(m) == /\ m = 2
+           /\ x' = {}
+Next == \/ Grow \/ \E n \in {1, 2} : Dead(n)
+        \/ \E m \in x : Take(m) \/ Drop(m)
+        \/ x = {5} /\ x' = x"""
+    write_model(tmp_path / "Placement", model, "INIT Init NEXT Next")  # only the name is that of a headline model
+    done = check(tmp_path, "Placement.tla")
+    assert done.returncode == 0
+    assert done.stdout.endswith("\nThese actions never ran: Dead, Drop, the part of Next at line 11.\n")
+    assert "coverage" not in done.stdout
+
+
+@pytest.mark.slow
+def test_a_copy_in_which_no_host_serves_does_not_pass(tmp_path: Path) -> None:
+    text = (CHECK.parent / "Placement.tla").read_text()
+    (tmp_path / "Placement.tla").write_text(text.replace("![h] = t.move]", "![h] = 0]"))
+    shutil.copy(CHECK.parent / "Placement.cfg", tmp_path)
+    done = check(tmp_path, "Placement.tla")
+    assert (done.returncode, "This was checked" in done.stdout) == (4, False)
+    assert "Result: The pass is vacuous: no state violates NeverTakenOver" in done.stdout
+    assert done.stdout.endswith("These actions never ran: Stop.\n")
+
+
+def test_each_headline_model_has_a_situation_to_reach() -> None:
+    (headline,) = re.findall(r"^headline=\((.*)\)", CHECK.read_text(), re.MULTILINE)
+    configs = load_suite(CHECK.parent).configs
+    for name in re.findall(r"\w+", headline):
+        (variant,) = (each for each in configs if each.name.startswith(f"{name}_Reach"))
+        assert (variant.kind, variant.cfg) == ("reachability", "")
+
+
+@pytest.mark.slow
+def test_a_counterexample_of_messages_names_the_annotated_actions(tmp_path: Path) -> None:
+    source = CHECK.parent / "stores" / "DurableMessages.tla"
+    (tmp_path / source.name).write_text(source.read_text().replace("m <= other", "m <= other + 1"))
+    shutil.copy(source.with_suffix(".cfg"), tmp_path)
+    steps = check(tmp_path, source.name).stdout.partition("\nSteps:")[2]
+    assert {"StoreSend", "Call", "Run", "StoreRun"} <= set(re.findall(r"\w+", steps))
+
+
+@pytest.mark.slow
 def test_shipped_model_passes_without_warnings() -> None:
     done = check(CHECK.parents[1], "Connection")
     assert (done.returncode, done.stderr) == (0, "")
@@ -300,6 +346,7 @@ def check_edited(directory: Path, *edits: Edit) -> tuple[list[str], str]:
 
 TWO_HOSTS = ("handoff/MCTwoMoves.cfg", "{a, b, c}", "{a, b}")
 FORGETS_MIDDLE_OWNER = ("handoff/MoveRule.tla", r"earlier \cup last", "IF earlier = {} THEN last ELSE earlier")
+NO_LEASES = ("leases/Leases.tla", "\nRecvReply(h) ==\n", "\nRecvReply(h) ==\n    /\\ FALSE\n")
 RENEWAL_JOINS_RUNNING_ROUND = [
     ("leases/Leases.tla", '    /\\ round[r].state = "none"\n', ""),
     (
@@ -315,6 +362,7 @@ RENEWAL_JOINS_RUNNING_ROUND = [
     ("edits", "one_owner", "details"),
     [
         ([TWO_HOSTS], "valid", "see tla/Placement.cfg 1388 states"),
+        ([TWO_HOSTS, NO_LEASES], "vacuous", "no state violates NeverGoneAfterFailover"),
         ([FORGETS_MIDDLE_OWNER], "invalid", "See .build/check/MCTwoMoves.out"),
         ([TWO_HOSTS, *RENEWAL_JOINS_RUNNING_ROUND], "invalid", "See .build/check/MCDeposedLeader.out"),
     ],

@@ -13,7 +13,7 @@ from harness.cluster.processes import REPOSITORY
 from harness.modelcheck.tools import find_tools
 
 PROGRAMS = (
-    "awk basename bash cat cksum cut dirname find fold getconf grep head mkdir mktemp paste rm sleep sort tail tee"
+    "awk basename bash cat cksum cut dirname find fold getconf grep head mkdir mktemp paste rm sleep sort tail tee tr"
 )
 
 
