@@ -1,0 +1,152 @@
+"""Tests the typed scans of stored state and entries."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Generic, TypeVar
+
+import pytest
+
+from callboard.host import (
+    Actor,
+    MemoryStore,
+    PostgresStore,
+    SqliteStore,
+    StateError,
+    VersionConflictError,
+    entries,
+    method,
+    persistent,
+    scan_entries,
+    scan_state,
+)
+from callboard.host.scan import ENTRIES_PER_PAGE
+from callboard.host.stores.scan import PAGE_SIZE
+from callboard.testing import ActorTestCluster
+
+T = TypeVar("T")
+
+
+@dataclass
+class Balance:
+    cents: int = 0
+
+
+class Wallet(Actor):
+    balance = persistent(Balance)
+    payments = entries("payments", int, Balance)
+    notes = entries("notes", str, str)
+
+    @method
+    async def pay(self, amounts: list[int]) -> None:
+        for cents in amounts:
+            self.balance.cents += cents
+            await self.payments.put(cents, Balance(cents))
+        await self.notes.put("last", "paid")
+
+    @method
+    async def close(self) -> None:
+        await self.context.delete()
+
+
+class Savings(Wallet):
+    pass
+
+
+async def collect(scan):
+    return [each async for each in scan]
+
+
+@pytest.mark.parametrize("kind", ["memory", pytest.param("sqlite", marks=pytest.mark.slow), "postgres"])
+async def test_a_scan_returns_all_pages_of_one_class_and_activates_nothing(kind, tmp_path, request) -> None:
+    if kind == "postgres":
+        store = PostgresStore(request.getfixturevalue("database_server").new_database())
+    else:
+        store = SqliteStore(tmp_path / "state.db") if kind == "sqlite" else MemoryStore()
+    ids, amounts = [f"w{number:02}" for number in range(PAGE_SIZE + 2)], range(-1, 2 * ENTRIES_PER_PAGE - 1)
+    async with ActorTestCluster([Wallet, Savings], store=store) as cluster:
+        for name in (*ids, "closed"):
+            await cluster.client.actor(Wallet, name).pay([int(name[1:]) if name in ids else 1])
+        await cluster.client.actor(Wallet, "closed").close()
+        await cluster.client.actor(Savings, "s").pay(list(amounts))
+    async with ActorTestCluster([Wallet, Savings], store=store) as cluster:
+        found = await collect(scan_state(store, "default", Wallet, Wallet.balance))
+        assert found == [(name, Balance(number)) for number, name in enumerate(ids)]
+        assert await collect(scan_state(store, "default", Wallet, Wallet.balance, after=ids[-2])) == found[-1:]
+        assert await collect(scan_state(store, "other", Wallet, Wallet.balance)) == []
+        payments = await collect(scan_entries(store, "default", Savings, Savings.payments))
+        assert payments == [("s", cents, Balance(cents)) for cents in amounts]
+        assert cluster.activations() == {"host-1": 0}
+
+
+async def test_a_scan_of_entries_continues_after_a_commit() -> None:
+    async with ActorTestCluster([Wallet]) as cluster:
+        wallet, keys = cluster.client.actor(Wallet, "w"), []
+        await wallet.pay(list(range(ENTRIES_PER_PAGE + 1)))
+        async for _, key, _ in scan_entries(cluster.store, "default", Wallet, Wallet.payments):
+            keys.append(key)
+            await wallet.pay([100])
+        assert keys == [*range(ENTRIES_PER_PAGE + 1), 100]
+
+
+async def test_a_scan_of_entries_gives_up_on_an_actor_that_always_commits_first(monkeypatch) -> None:
+    async with ActorTestCluster([Wallet]) as cluster:
+        wallet, read = cluster.client.actor(Wallet, "w"), cluster.store.read_entries
+        await wallet.pay([1])
+
+        async def read_late(*arguments):
+            await wallet.pay([1])
+            return await read(*arguments)
+
+        monkeypatch.setattr(cluster.store, "read_entries", read_late)
+        with pytest.raises(VersionConflictError, match="each of 100 attempts"):
+            await collect(scan_entries(cluster.store, "default", Wallet, Wallet.payments))
+
+
+async def test_a_scan_upgrades_values_and_rejects_a_renamed_field() -> None:
+    @dataclass
+    class Renamed:
+        amount: int = 0
+
+    class Careless(Actor):
+        type_name = "Wallet"
+        balance = persistent(Renamed)
+
+    class Upgraded(Actor):
+        type_name = "Wallet"
+        cents = persistent(int, version=2, upgrade=lambda _, old: old["cents"])
+
+    async with ActorTestCluster([Wallet]) as cluster:
+        await cluster.client.actor(Wallet, "w").pay([7])
+    assert await collect(scan_state(cluster.store, "default", Upgraded, Upgraded.cents)) == [("w", 7)]
+    with pytest.raises(StateError, match=r"default/Wallet/w has stored does not fit Careless\.balance"):
+        await collect(scan_state(cluster.store, "default", Careless, Careless.balance))
+
+
+class Box(Actor, Generic[T]):
+    content = persistent(T)
+
+
+class BalanceBox(Box[Balance]):
+    @method
+    async def fill(self) -> None:
+        self.content.cents = 3
+
+
+async def test_a_scan_uses_the_types_of_a_generic_actor() -> None:
+    async with ActorTestCluster([BalanceBox]) as cluster:
+        await cluster.client.actor(BalanceBox, "b").fill()
+    assert await collect(scan_state(cluster.store, "default", BalanceBox, BalanceBox.content)) == [("b", Balance(3))]
+
+
+@pytest.mark.parametrize(
+    ("scan", "attribute", "message"),
+    [
+        (scan_state, "balance", "'balance' is not the persistent attribute of Wallet: pass Wallet.balance"),
+        (scan_state, Box.content, "Box.content is not the persistent attribute"),
+        (scan_entries, Wallet.balance, "pass Wallet.notes or Wallet.payments"),
+    ],
+)
+async def test_a_scan_rejects_another_attribute(scan, attribute, message) -> None:
+    with pytest.raises(TypeError, match=message):
+        await collect(scan(MemoryStore(), "default", Wallet, attribute))
