@@ -27,7 +27,7 @@ from harness.cluster.processes import ServerProcess, open_channel
 from harness.faults.cluster import FaultCluster
 from harness.faults.postgres_log import read_access_log
 from harness.faults.samples import ACTOR_TYPE, sample_view
-from harness.faults.workload_host import COLUMNS, NAMESPACE
+from harness.faults.workload_host import COLUMNS, NAMESPACE, OWN_TYPES
 
 RECONNECT_S = 0.3
 POLL_S = 0.5
@@ -43,6 +43,11 @@ SNAPSHOT = re.compile(r"installed the leader's snapshot of entry (\d+)")
 REQUESTED = re.compile(r"(?m)^.*an actor raised an exception: .*\nTraceback .*\b(RolledBackError: |PlannedError$).*")
 REPEATED = re.compile(r"(?m)^.*an actor raised an exception: .*\nTraceback .* could not delete its message, .*")
 """How a host logs the run of a message that a late commit had already applied."""
+APPLICATION_ERROR = re.compile(
+    rf"(?m)^.*an actor raised an exception: (?!.*\b({'|'.join(sorted(OWN_TYPES))})/).*\n"
+    r"((?!\d{4}-\d\d-\d\dT).*\n)*"  # up to the next record
+)
+"""How a host logs an exception of an application's actor, with its causes. The workload decides whether it is a bug."""
 
 
 async def observe(cluster: FaultCluster, recorder: Recorder) -> None:
@@ -129,13 +134,15 @@ def collect(cluster: FaultCluster, recorder: Recorder) -> None:
     record_exits(cluster, recorder)
     recorder.note("watched", processes=[process.name for process in cluster.processes() if process.started_ns])
     _collect_store(cluster, recorder)  # first: a rejection in a trace must follow the access that caused it
-    lines = [line for host in cluster.hosts.values() for line in host.trace()]
+    lines = [line for process in (*cluster.hosts.values(), cluster.workload) if process for line in process.trace()]
     for line in sorted(lines, key=lambda line: int(line["at_ns"])):
-        if line.get("actor", ACTOR_TYPE).startswith(ACTOR_TYPE):  # the store's log lacks the accesses of other types
+        if line.get("actor", ACTOR_TYPE).partition("/")[0] == ACTOR_TYPE:  # the store's log lacks other types
             recorder.note(str(line.pop("kind")), **line)
     for process in (*cluster.replicas.values(), *cluster.hosts.values()):
-        for bad in find_bad_lines(process.log_path, cluster.schedule.policy) if process.started_ns else ():
-            recorder.note("log", process=process.name, line=bad)
+        if process.started_ns:
+            has_application = bool(cluster.schedule.application)
+            for bad in find_bad_lines(process.log_path, cluster.schedule.policy, has_application=has_application):
+                recorder.note("log", process=process.name, line=bad)
     for replica in cluster.replicas.values():
         for index in SNAPSHOT.findall(replica.log_path.read_text(errors="replace")) if replica.started_ns else ():
             recorder.note("snapshot", replica=replica.name, index=int(index))
@@ -181,10 +188,12 @@ def capture_caller_logs(path: Path, recorder: Recorder) -> Iterator[None]:
             recorder.note("log", process="callers", line=bad)
 
 
-def find_bad_lines(path: Path, policy: Policy = Policy.EXCLUSIVE) -> list[str]:
+def find_bad_lines(path: Path, policy: Policy = Policy.EXCLUSIVE, *, has_application: bool = False) -> list[str]:
     """Return a log's error lines without stack frames. Signs of bugs come first, so truncation cannot hide them."""
     text = REQUESTED.sub("", TRACEBACK.sub(r"\2 ", path.read_text(errors="replace")))
     text = REPEATED.sub("", text)
+    if has_application:
+        text = APPLICATION_ERROR.sub("", text)
     lines = (CONFLICT.sub("", text) if policy is Policy.EVENTUAL else text).splitlines()
     found = [line for line in lines if BAD_LINE.search(line)]
     found.sort(key=lambda line: not LEAKS.search(line))

@@ -29,6 +29,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     )
     group.addoption("--fault-time", metavar="10m", help="total cluster time, after which no run starts")
     group.addoption("--fault-schedule", action="append", default=[], metavar="FILE", help="only these stored schedules")
+    group.addoption("--fault-app", metavar="DIR/MODULE[:CLASS]", help="also run this callboard.testing.Workload")
     group.addoption("--fault-dir", metavar="DIR", help=f"output directory; default: {DIRECTORY}/TIME")
 
 
@@ -39,7 +40,7 @@ def pytest_configure(config: pytest.Config) -> None:
         pytest.UsageError: An option would be ignored, or the directory has earlier runs, which would distort the
             campaign's summary and time budget.
     """
-    for name in ("seeds", "time", "schedule"):
+    for name in ("seeds", "time", "schedule", "app"):
         if getattr(config.option, f"fault_{name}") and not re.search(r"(?<!not )\blive\b", config.option.markexpr):
             raise pytest.UsageError(f"--fault-{name} needs -m live, also for the schedule of a control")
     worker: dict[str, Any] | None = getattr(config, "workerinput", None)

@@ -202,6 +202,21 @@ SCENARIOS = (
         for policy in (Policy.EVENTUAL, Policy.BARRIER)
     ),
     Schedule(
+        "lost-replies-and-crashes",  # the default of `make faults APP=`, whose workload uses the links of c1
+        33,
+        38,
+        (
+            on("network", "one_way", "c1", 0.5, 5, drop="inbound"),
+            on("hosts", "pause", "h1", 8, 5),
+            on("replicas", "kill", "leader", 12, 2),
+            on("network", "one_way", "c1", 17, 5, drop="inbound"),
+            on("network", "partition", "leader", 23, 6),
+            on("hosts", "kill", "h2", 24, 2),
+            on("network", "one_way", "c1", 33, 5, drop="inbound"),
+        ),
+        "Calls take effect but lose their replies, hosts freeze and crash, and leaders crash and are cut off",
+    ),
+    Schedule(
         "postgres-outages",
         32,
         26,

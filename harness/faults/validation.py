@@ -10,6 +10,7 @@ import click
 from callboard.cli.host_flags import HOST_FLAGS
 from callboard.core.state.versions import Policy
 from harness.cluster.processes import DEADLINE_S
+from harness.faults.application import accepts_application, check_loads
 from harness.faults.nemesis import NEMESES
 from harness.faults.schedules import ENGINES, STORES, FaultSpec, Schedule, Value, serve_flags
 from harness.faults.verdicts import list_checkers
@@ -51,6 +52,10 @@ def _check_cluster(schedule: Schedule) -> None:
         raise ValueError(f"{given} does not apply to policy barrier, whose sidecars run no actors")
     if schedule.has_transfers and schedule.policy is not Policy.EXCLUSIVE:
         raise ValueError(f"has_transfers is true, but policy {schedule.policy} has no messages")
+    if schedule.application:
+        if schedule.has_transfers or not accepts_application(schedule):
+            raise ValueError("application needs policy exclusive, and excludes has_transfers, web_server and bug")
+        check_loads(schedule.application)
     for field in ("expect", "require"):
         for name in getattr(schedule, field):
             _check_choice(field, name, list_checkers(schedule.policy, has_transfers=schedule.has_transfers))

@@ -72,7 +72,8 @@ def plan_parts(size: str, jobs: int) -> list[Part]:
     matrix = sized(f"harness.simulation.matrix --jobs {jobs}", "leader/port/refused --seeds 1")
     live = f"pytest -v -n {jobs} --maxschedchunk 1 tests/faults/test_live.py -m"
     faults = sized(f"{live} live", "-k leaders-and-hosts-fail", "--fault-seeds 1-5", "--fault-seeds 1-24")
-    controls = sized(f"{live} control tests/docs/test_tutorials.py", "-k task_exception_is_not_retrieved")
+    tutorials = "tests/docs/test_tutorials.py tests/docs/test_workload_page.py"
+    controls = sized(f"{live} control {tutorials}", "-k task_exception_is_not_retrieved")
     proofs = sized("harness.proof.theorems", "--module Leases", "--mutants")
     traces = [
         sized("harness.traces", "--spec Membership", "--runs 200 --slots 6"),

@@ -35,8 +35,8 @@ from tests.support.browser import PHONE, find_readability_problems, open_page
 
 GUIDE = REPOSITORY / "spec" / "guide"
 PAGES = [REPOSITORY / "README.md", *sorted(GUIDE.glob("*.md"))]
-PROGRAMS = [page for page in PAGES if extract_blocks(page) and page.name != "hypothesis.md"]
-"""That tutorial has a test that fails on purpose. test_tutorials.py runs it."""
+PROGRAMS = [page for page in PAGES if extract_blocks(page) and page.name not in {"hypothesis.md", "workloads.md"}]
+"""Those tutorials have tests that fail on purpose. test_tutorials.py and test_workload_page.py run them."""
 DOCUMENTS = sorted(
     path
     for directory in (".", "impl/**", "spec/**", "tla/**", "harness/**", "tests/**")

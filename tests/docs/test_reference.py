@@ -9,7 +9,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 from pkgutil import resolve_name
-from typing import Any, TypeVar, get_origin
+from typing import Any, ParamSpec, TypeVar, get_origin
 
 import click
 import pytest
@@ -72,7 +72,7 @@ def is_public_type(word: str, scope: dict[str, Any]) -> bool:
         return word == "Collector"  # of prometheus_client
     value = scope[word]
     is_alias = get_origin(value) is not None
-    is_own = getattr(value, "__module__", "").startswith("callboard.") and not isinstance(value, TypeVar)
+    is_own = getattr(value, "__module__", "").startswith("callboard.") and not isinstance(value, TypeVar | ParamSpec)
     return not (is_alias or is_own)
 
 

@@ -15,7 +15,7 @@ import pytest
 from click.testing import CliRunner
 
 from callboard.host import Actor, ActorFailedError, Host, OutcomeUnknownError, SqliteStore, SyncRouter
-from callboard.testing import ActorTestCluster
+from callboard.testing import ActorTestCluster, check_workload
 from tests.examples.loading import load_example
 from tests.support.replicas import memory_settings, run_replica
 
@@ -131,3 +131,9 @@ async def test_an_order_with_an_impossible_name_changes_nothing(shop: ModuleType
             await order.place(*names, 3)
         assert await stock.deliver(0, 0) == 10
         assert await order.place("alice", "tea", 3) == "paid"
+
+
+@pytest.mark.slow
+async def test_the_shop_accounts_for_everything_under_all_faults(shop: ModuleType) -> None:
+    orders = load_example("shop/shop_faults.py").Orders
+    assert await check_workload(orders, seed=1, store=SqliteStore(shop.DATABASE))

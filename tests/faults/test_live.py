@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from harness.faults.application import add_application
 from harness.faults.campaign import explain_failure, find, is_out_of_time, select_schedules
 from harness.faults.runner import run
 from harness.faults.scenarios import CONTROLS, without_bug
@@ -16,6 +17,8 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     if "schedule" in metafunc.fixturenames:
         try:
             schedules = select_schedules(metafunc.config.option)
+            if reference := metafunc.config.option.fault_app:
+                schedules = add_application(schedules, reference)
         except ValueError as error:
             raise pytest.Collector.CollectError(str(error)) from None
         metafunc.parametrize("schedule", schedules, ids=lambda schedule: schedule.name)

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
+from html import escape
 from pathlib import Path
 from typing import Any
 
 from callboard.core.state.slot_records import HandoffSettings
 from harness.checkers import porcupine
+from harness.checkers.application import APPLICATION
 from harness.checkers.history import History
 from harness.faults.report.document import (
     Markup,
@@ -42,16 +44,18 @@ def render_run(results: dict[str, Any], history: History, directory: Path) -> st
     found = [
         each for each in results["results"] if each["verdict"] == "invalid" or each["checker"] in results["problems"]
     ]
+    found = [each for each in found if each["checker"] != APPLICATION]  # it has a section of its own
     explained = find_named_actors(line for result in found for line in result["explanation"])
     remarks = render_list(iter_remarks(results))
     parts = [
-        ("guarantees", "Membership and placement", _render_verdicts(results, headline=True) + remarks),
+        ("application", "Your application", _render_application(results)),
+        ("guarantees", "Membership and placement", _render_verdicts(results, HEADLINE) + remarks),
         ("findings", "Findings", _render_findings(view, results, found) + _link_porcupine(directory)),
         ("timeline", "Timeline", render_timeline(view)),
         ("versions", "Table versions", plot_versions(view)),
         ("latency", "Latency", plot_latencies(view)),
         ("owners", "Owners", render_lanes(view, explained)),
-        ("verdicts", "Other verdicts", _render_verdicts(results, headline=False)),
+        ("verdicts", "Other verdicts", _render_verdicts(results, MEANING.keys() - {*HEADLINE, APPLICATION})),
         ("faults", "Faults", _render_faults(view)),
         ("files", "Files and commands", _render_files(directory)),
     ]
@@ -162,7 +166,7 @@ def _render_findings(view: View, results: dict[str, Any], found: list[dict[str, 
     parts = []
     if expected:
         parts.append(f"<p>This control run has a deliberate defect, and {', '.join(expected)} must find it.</p>")
-    problems = [problem for problem in results["problems"] if problem not in {result["checker"] for result in found}]
+    problems = [problem for problem in results["problems"] if problem not in MEANING]
     if problems:
         parts.append(render_preformatted(problems))
     for result in found:
@@ -176,7 +180,25 @@ def _link_porcupine(directory: Path) -> str:
     return "".join(f'<p>The failing history in Porcupine: <a href="{name}">{name}</a></p>' for name in names)
 
 
-def _render_verdicts(results: dict[str, Any], *, headline: bool) -> str:
+def describe_blame(results: dict[str, Any]) -> str:
+    """Say what the suite's own checkers found in a run that has an application."""
+    if others := [each for each in results["problems"] if each != APPLICATION]:
+        return f"The run has {len(others)} other {'finding' if len(others) == 1 else 'findings'}: read those first."
+    return "callboard's own checkers found no violation in this run."
+
+
+def _render_application(results: dict[str, Any]) -> str:
+    for each in results["results"]:
+        if each["checker"] == APPLICATION:
+            finding = render_preformatted(each["explanation"]) if each["verdict"] == "invalid" else ""
+            source = (
+                f"<p>Workload: <code>{escape(results['schedule']['application'])}</code>. {describe_blame(results)}</p>"
+            )
+            return _render_verdicts(results, [APPLICATION]) + finding + source
+    return ""
+
+
+def _render_verdicts(results: dict[str, Any], checkers: Collection[str]) -> str:
     rows = [
         (
             render_badge(each["verdict"]),
@@ -185,7 +207,7 @@ def _render_verdicts(results: dict[str, Any], *, headline: bool) -> str:
             render_prose(describe_evidence(each)),
         )
         for each in results["results"]
-        if (each["checker"] in HEADLINE) == headline
+        if each["checker"] in checkers
     ]
     return render_table(("verdict", "checker", "what must hold", "evidence"), rows)
 

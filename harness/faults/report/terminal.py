@@ -10,10 +10,11 @@ from textwrap import wrap
 from typing import Any
 
 from harness.checkers.activations import TURN
+from harness.checkers.application import APPLICATION
 from harness.checkers.history import History, Outcome, load
 from harness.checkers.verdict import Verdict
 from harness.faults.report.charts import choose_step
-from harness.faults.report.run import PAGE, describe_evidence, iter_remarks, longest_wait_s
+from harness.faults.report.run import PAGE, describe_blame, describe_evidence, iter_remarks, longest_wait_s
 from harness.faults.report.timeline import collect_states
 from harness.faults.report.view import View
 from harness.faults.verdicts import HEADLINE, MEANING
@@ -42,10 +43,17 @@ def describe_run(run: Path) -> Iterator[str]:
         yield from _describe_calls(results, history)
     yield from ("", "Other verdicts:")
     for each in results["results"][len(HEADLINE) :]:
-        yield from _describe_verdict(each)
+        if each["checker"] != APPLICATION:
+            yield from _describe_verdict(each)
     yield ""
     for remark in iter_remarks(results):
         yield from wrap(remark, WIDTH)
+    for each in results["results"]:
+        if each["checker"] == APPLICATION:  # last, where its user looks first
+            yield from ("", "Your application:", *_describe_verdict(each))
+            finding = each["explanation"] if each["verdict"] == Verdict.INVALID else ()
+            for line in (describe_evidence(each), *finding, describe_blame(results)):
+                yield from wrap(line, WIDTH, initial_indent=INDENT, subsequent_indent=INDENT + "  ")
     if results["problems"]:
         yield from ("", *wrap(f"The run FAILED: {'; '.join(results['problems'])}", WIDTH, max_lines=6))
     yield from ("", f"Report: {run / PAGE}")

@@ -27,6 +27,7 @@ from callboard.server.settings import HostServiceSettings
 from callboard.server.state_machine import ReplicatedStateMachine
 from callboard.system import System
 from callboard.testing.shared_log import SharedLog
+from callboard.testing.store_link import StoreFaults
 from callboard.testing.virtual_time import START_S, Process, call_outside, current_process
 from harness.checkers.history import Recorder
 from harness.checkers.violation import PropertyViolation
@@ -38,7 +39,7 @@ from harness.simulation.environment.hosts import HostProcess, SimulatedHost
 from harness.simulation.environment.perturbations import Perturbation, Perturbations, PerturbedLoop
 from harness.simulation.environment.replicas import PORT, make_replica
 from harness.simulation.environment.sidecars import SERVICE, TYPE_SETS, SidecarProcess, Sidecars
-from harness.simulation.environment.store import SharedStore, StoreClient, StoreFaults
+from harness.simulation.environment.store import SharedStore, StoreClient
 from harness.simulation.environment.transport import CountingNetwork, PerturbedTransport
 from harness.simulation.goals import DiskGoal, Goal
 from harness.simulation.monitors.log import LogChecker

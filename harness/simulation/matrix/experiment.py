@@ -9,11 +9,11 @@ from contextlib import nullcontext
 
 from callboard.consensus.pysyncobj_engine.options import CoreSettings
 from callboard.host import HostSettings
+from callboard.testing.store_link import StoreFaults
 from callboard.testing.virtual_time import advance
 from harness.seeded_bugs import BUGS, inject_bug
 from harness.simulation import plan
 from harness.simulation.environment.hosts import HostProcess
-from harness.simulation.environment.store import StoreFaults
 from harness.simulation.matrix.cells import Cell, Fault, Group
 from harness.simulation.matrix.nemesis import Nemesis, resolve_target
 from harness.simulation.matrix.network import PortNetwork

@@ -34,6 +34,8 @@ that a library such as aiosqlite starts itself.
 from callboard.core.state.slot_records import HandoffSettings
 from callboard.testing.borrowed_loop import run
 from callboard.testing.cluster import ActorTestCluster
+from callboard.testing.fault_mix import Fault
 from callboard.testing.virtual_time import settle
+from callboard.testing.workload import Workload, check_workload
 
-__all__ = ["ActorTestCluster", "HandoffSettings", "run", "settle"]
+__all__ = ["ActorTestCluster", "Fault", "HandoffSettings", "Workload", "check_workload", "run", "settle"]

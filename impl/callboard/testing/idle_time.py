@@ -20,6 +20,7 @@ from callboard.host.host import Host
 from callboard.host.router import Router
 from callboard.server.replica import Replica
 from callboard.testing.shared_log import SharedLog
+from callboard.testing.store_link import StoreLink
 from callboard.testing.virtual_time import Process, advance, get_virtual_loop
 
 QUIET_MS_MIN = 60_000
@@ -36,6 +37,7 @@ class _Cluster(Protocol):
     processes: dict[str, Process]
     log: SharedLog
     _router: Router
+    _store_links: dict[str, StoreLink]
 
     def settled(self) -> bool: ...
     def _find_leader(self) -> str | None: ...
@@ -93,7 +95,7 @@ def _capture_state(cluster: _Cluster) -> object:
     processes: list[Process] = list(cluster.processes.values())
     if any(process.clock_rate != 1 or process.processor is not None for process in processes):
         return None
-    if cluster._find_leader() is None:
+    if cluster._find_leader() is None or any(link.faults.are_active for link in cluster._store_links.values()):
         return None
     for name in cluster.processes:
         for replica_name in cluster.replicas:

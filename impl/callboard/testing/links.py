@@ -101,6 +101,10 @@ class Line:
     def drop(self) -> None:
         """Close the line and discard in-flight messages, as when the receiver dies."""
         self.closed = True
+        self.discard()
+
+    def discard(self) -> None:
+        """Discard in-flight messages."""
         self._in_flight.clear()
 
     def resume(self) -> None:

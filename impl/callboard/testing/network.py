@@ -84,6 +84,13 @@ class Network(Links):
             connection.server_end.line.close(connection.on_lost, CONNECTION_RESET)
         return len(broken)
 
+    def lose_responses(self, client: str, server: str) -> None:
+        """Discard what is on its way from a server to a client, and reset their connections."""
+        for connection in self._connections:
+            if connection.nodes == (client, server) and not connection.server_end.line.closed:
+                connection.server_end.line.discard()
+        self.reset(client, server)
+
     def fail(self, node: str) -> None:
         """Close a dead process's ports and reset its connections, as the kernel would. Its tasks are unaffected."""
         for server in list(self._servers.values()):

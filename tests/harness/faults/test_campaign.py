@@ -80,10 +80,11 @@ def test_seeded_bug_counts_as_caught_if_the_last_run_finds_it(tmp_path: Path) ->
 
 def make_config(directory: Path, **options: str) -> Any:
     usual: dict[str, Any] = {"fault_dir": ".", "fault_seeds": "", "fault_time": None, "fault_schedule": []}
+    usual["fault_app"] = None
     return SimpleNamespace(rootpath=directory, option=SimpleNamespace(**usual | options))
 
 
-@pytest.mark.parametrize("name", ["seeds", "time", "schedule"])
+@pytest.mark.parametrize("name", ["seeds", "time", "schedule", "app"])
 def test_fault_options_require_live_marker(tmp_path: Path, name: str, pytestconfig: pytest.Config) -> None:
     usual = pytestconfig.getini("addopts")
     pytest_plugin.pytest_configure(make_config(tmp_path, markexpr="live", **{f"fault_{name}": "1"}))

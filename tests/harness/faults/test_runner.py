@@ -280,7 +280,8 @@ def test_incomplete_history_is_reported() -> None:
 
 async def test_a_run_fails_if_an_observer_dies(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = AsyncMock()
-    cluster.__aenter__.return_value = Mock(hosts={}, replicas={}, processes=list, directory=tmp_path, postgres=None)
+    parts = {"hosts": {}, "replicas": {}, "postgres": None, "workload": None}
+    cluster.__aenter__.return_value = Mock(processes=list, directory=tmp_path, **parts)
     monkeypatch.setattr("harness.faults.runner.FaultCluster", lambda *_: cluster)
     monkeypatch.setattr("harness.faults.runner.Callers", lambda *_: AsyncMock())
     monkeypatch.setattr("harness.faults.runner.observe", AsyncMock(side_effect=KeyError("voted_for")))
@@ -290,7 +291,7 @@ async def test_a_run_fails_if_an_observer_dies(tmp_path: Path, monkeypatch: pyte
 
 
 async def test_measured_recovery_time_includes_the_leader_election(tmp_path: Path) -> None:
-    cluster, recorder = AsyncMock(hosts={}, replicas={}, etcd={}), Mock()
+    cluster, recorder = AsyncMock(hosts={}, replicas={}, etcd={}, workload=None), Mock()
     cluster.group.wait_ready.side_effect = TimeoutError
     collaborators = patch.multiple(
         "harness.faults.runner", MembershipWorkload=Mock(), ConvergenceProbe=lambda *_: AsyncMock()
