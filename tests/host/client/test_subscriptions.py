@@ -59,17 +59,20 @@ class Wallet(Actor):
         raise ValueError("the provider declined")
 
     @method(interleave=True)
-    async def watch(self, delay_ms: int = 0, fee: int = 0) -> AsyncGenerator[int, None]:
+    async def watch(self, delay_ms: int = 0, reminds: bool = False) -> AsyncGenerator[int, None]:
         Wallet.subscribers += 1
         try:
             await asyncio.sleep(delay_ms / 1000)
-            self.cents -= fee
+            if reminds:
+                await self.context.remind("later", due_ms=HOUR_MS)
             while True:
                 self.changed.clear()
                 yield self.cents
                 await self.changed.wait()
         finally:
             Wallet.subscribers -= 1
+
+    async def on_reminder(self, name: str, payload: bytes) -> None: ...
 
     @method
     async def block(self) -> AsyncIterator[int]:
@@ -207,7 +210,8 @@ async def test_what_a_subscription_does_after_its_reader_has_left_happens_or_is_
         await cluster.advance(2000)
         happens = then in {"start_task", "call"}
         assert await game.note("next") == ["left"] * happens + ["timer", "next"]
-    assert caplog.text.count(f"RuntimeError: default/Game/a cannot {then} in follow") == (not happens)
+    refusal = "can be deleted only in a turn" if then == "delete" else f"cannot {then} in follow"
+    assert caplog.text.count(f"RuntimeError: default/Game/a {refusal}") == (not happens)
 
 
 async def test_subscription_that_calls_its_actor_as_it_ends_does_not_delay_a_move() -> None:
@@ -240,7 +244,7 @@ async def test_timeout_covers_the_commit_of_the_first_result(local: bool) -> Non
     async with ActorTestCluster([Wallet], store=StalledStore()) as cluster:
         wallet = get_client(cluster, local=local).actor(Wallet, "a")
         with pytest.raises(OutcomeUnknownError):
-            await anext(wallet.watch(fee=1))
+            await anext(wallet.watch(reminds=True))
 
 
 async def test_timeout_covers_the_wait_for_a_host() -> None:

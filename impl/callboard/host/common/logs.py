@@ -133,6 +133,10 @@ class TurnWarnings:
         """Log a warning, unless there were too many in this minute."""
         self._log(logging.WARNING, text, **fields)
 
+    def error(self, text: str, **fields: object) -> None:
+        """Log a bug of an actor that no caller learns of, unless there were too many in this minute."""
+        self._log(logging.ERROR, text, **fields)
+
     def _log(self, level: int, text: str, /, **fields: object) -> None:
         if self._minute is None:
             self._minute = asyncio.get_running_loop().call_later(60, self.flush)

@@ -35,8 +35,11 @@ class Counter(Actor):
         return self.count
 
     @method
-    async def add_in_background(self, delay_ms: int) -> None:
-        self.context.start_task(self.add(delay_ms))
+    async def wait_in_background(self, delay_ms: int) -> None:
+        async def wait() -> None:
+            await asyncio.sleep(delay_ms / 1000)
+
+        self.context.start_task(wait())
 
 
 class Hooked(Counter):
@@ -121,7 +124,7 @@ async def test_slow_handoff_with_progress_does_not_time_out(monkeypatch: pytest.
 async def test_lease_loss_stops_actors_before_deactivation() -> None:
     host = await fill(Counter)
     last = list(host._runtime.table)[-1]
-    await host.actor(Counter, last.key.actor_id).add_in_background(10_000)
+    await host.actor(Counter, last.key.actor_id).wait_in_background(10_000)
     (task,) = last.tasks
     host.dispatch(Evicted("test"))
     assert task.cancelling()
@@ -141,16 +144,16 @@ async def test_a_full_host_evicts_the_least_recently_used_actor(kind: type[Count
 
 
 async def test_eviction_skips_busy_actors() -> None:
-    """An actor with a running turn or task stays active. A later eviction commits the task's changes."""
+    """An actor with a running turn or task stays active."""
     host = await fill(Counter, 2)
     turn = await host.begin(host.actor(Counter, "0").add(3000))
-    await host.actor(Counter, "1").add_in_background(1000)
+    await host.actor(Counter, "1").wait_in_background(1000)
     with pytest.raises(BusyError, match="2 activations, the most allowed"):
         await host.actor(Counter, "2", timeout_ms=500).add()
     await advance(1500)
     await host.actor(Counter, "2").add(1)
     assert list_active(host) == ["0", "2"]
-    assert [await host.actor(Counter, "1").add(), await turn] == [3, 2]
+    assert [await host.actor(Counter, "1").add(), await turn] == [2, 2]
 
 
 @pytest.mark.slow
@@ -160,13 +163,13 @@ async def test_idle_timeout_warns_once_a_minute_per_type_about_running_tasks(cap
     for _ in range(2):
         caplog.clear()
         for kind in (Counter, Hooked):
-            await host.actor(kind, "finished").add_in_background(1)
-            await host.actor(kind, "first").add_in_background(600_000)
-            await host.actor(kind, "second").add_in_background(600_000)
+            await host.actor(kind, "finished").wait_in_background(1)
+            await host.actor(kind, "first").wait_in_background(600_000)
+            await host.actor(kind, "second").wait_in_background(600_000)
         await advance(90_000)
         assert list_active(host) == []
         assert caplog.messages == [
-            f"the idle timeout cancels a running background task: task='default/{name}/first.task add'"
+            f"the idle timeout cancels a running background task: task='default/{name}/first.task wait'"
             for name in ("Counter", "Hooked")
         ]
 
@@ -176,7 +179,7 @@ async def test_deploy_logs_one_line_about_running_tasks(step: str, caplog: pytes
     caplog.set_level(logging.INFO, "callboard.host")
     async with ActorTestCluster([Counter], slot_bits=4) as cluster:
         for number in range(20):
-            await cluster.client.actor(Counter, str(number)).add_in_background(600_000)
+            await cluster.client.actor(Counter, str(number)).wait_in_background(600_000)
         if step == "stop":
             await cluster.stop("host-1")
         else:

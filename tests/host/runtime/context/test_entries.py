@@ -14,7 +14,6 @@ from callboard.host import (
     ActorFailedError,
     ActorKey,
     ActorQuery,
-    CallError,
     Commit,
     Entries,
     Host,
@@ -205,7 +204,7 @@ async def test_tasks_and_subscriptions_cannot_write() -> None:
     async with ActorTestCluster([Notebook], hosts=1) as cluster:
         await run(cluster, in_task)
         await cluster.until(lambda: isinstance(Scripted.result, RuntimeError))
-        with pytest.raises(ActorFailedError, match="cannot change entries in an interleaving stream"):
+        with pytest.raises(ActorFailedError, match="can change entries only in a turn that does not interleave"):
             await anext(cluster.client.actor(Notebook, "a").watch(writes=True))
 
 
@@ -231,7 +230,7 @@ async def test_scan_is_limited_in_bytes_without_outdated_entries() -> None:
         assert await run(cluster, drain) == 17
 
 
-async def test_subscription_does_not_commit_during_a_methods_read() -> None:
+async def test_subscription_sees_nothing_of_a_method_that_reads_and_fails() -> None:
     async def fail(actor: Notebook) -> None:
         actor.count += 1
         await actor.notes.put("half", Note(""))
@@ -250,8 +249,8 @@ async def test_subscription_does_not_commit_during_a_methods_read() -> None:
         await cluster.advance(100)
         with pytest.raises(ActorFailedError, match="after the read"):
             await run(cluster, fail)
-        with pytest.raises(CallError, match="undone"):
-            await following
+        assert not following.done()
+        following.cancel()
         assert await run(cluster, lambda actor: actor.notes.scan()) == {}
 
 
@@ -261,7 +260,7 @@ async def test_overlapping_read_does_not_pair_a_deleted_state_with_no_entries() 
         looking = asyncio.ensure_future(cluster.client.actor(Notebook, "a").look(1))
         await cluster.advance(100)
         await run(cluster, lambda actor: actor.context.delete())
-        with pytest.raises(ActorFailedError, match="deleted by another turn"):
+        with pytest.raises(ActorFailedError, match="has deleted its state"):
             await looking
 
 

@@ -7,7 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from callboard.host import Actor, ActorFailedError, DeactivationReason, method, persistent
+from callboard.host import Actor, DeactivationReason, method
 from callboard.host.runtime.context.timers import Timers
 from callboard.testing import ActorTestCluster
 from callboard.testing.virtual_time import advance, compute
@@ -57,36 +57,6 @@ async def test_timer_replaced_when_due_does_not_fire() -> None:
     assert Worker.log == []
     await advance(600)
     assert Worker.log == ["tick"]
-
-
-@pytest.mark.virtual_time
-async def test_timer_that_is_cancelled_at_any_step_before_its_callback_commits_nothing() -> None:
-    ticked: list[int] = []
-
-    class Payer(Actor):
-        balance = persistent(int)
-
-        @method(interleave=True)
-        async def pay_and_fail(self, steps: int) -> None:
-            self.balance -= 10
-            self.context.start_timer("t", lambda: ticked.append(steps), due_ms=0)
-            for _ in range(steps):
-                await asyncio.sleep(0)
-            self.context.cancel_timer("t")
-            await asyncio.sleep(1)
-            raise ValueError
-
-        @method
-        async def read(self) -> int:
-            return self.balance
-
-    async with ActorTestCluster([Payer]) as cluster:
-        for steps in range(10):
-            payer = cluster.client.actor(Payer, str(steps))
-            with pytest.raises(ActorFailedError):
-                await payer.pay_and_fail(steps)
-            assert await payer.read() == (-10 if steps in ticked else 0), steps
-    assert ticked, "the steps must reach the callback"
 
 
 @pytest.mark.virtual_time

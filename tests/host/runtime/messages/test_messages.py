@@ -141,7 +141,8 @@ class Customer(Actor):
 
     @method(interleave=True)
     async def subscribe(self) -> AsyncIterator[int]:
-        yield await self.order("tea", [1])
+        await self.context.send(Stock, "tea").take(1)
+        yield 1
 
 
 @pytest.fixture(autouse=True)

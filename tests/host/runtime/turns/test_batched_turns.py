@@ -45,7 +45,7 @@ class Log(Actor):
         return [] if invalid else self.entries
 
     async def _add_later(self, entry: str) -> None:
-        await self.context.save_state()
+        await self.context.actor(Log, "a").is_stored()  # waits for the batch
         self.ran.append(entry)
 
     @method
@@ -140,8 +140,24 @@ async def test_a_move_waits_for_the_commit(store: SlowStore) -> None:
         assert await cluster.client.actor(Log, "a").add("c") == [*(await calls)[-1], "c"] == Log.ran
 
 
-@method(interleave=True)
-async def peek(self: Actor) -> None: ...
+async def test_a_subscription_shares_the_commits_of_a_batch(store: SlowStore) -> None:
+    class Watched(Log):
+        type_name = "Log"
+
+        @method(interleave=True)
+        async def follow(self) -> AsyncIterator[int]:
+            while len(self.entries) < 51:
+                yield len(self.entries)
+                await self.context.wait_for_change()
+
+    async def follow() -> list[int]:
+        return [count async for count in cluster.client.actor(Watched, "a").follow()]
+
+    async with ActorTestCluster([Watched], hosts=1, store=store) as cluster:
+        seen = asyncio.ensure_future(follow())
+        await cluster.advance(100)
+        await add_all(cluster, *map(str, range(50)))
+        assert (await seen, store.commits) == ([0, 1], 2)
 
 
 @method
@@ -159,7 +175,6 @@ def hides_await(self: Log) -> Any:
     [
         (Actor, {"batch_turns": True}, "no persistent attribute"),
         (Log, {"reentrant": True}, "is reentrant"),
-        (Log, {"peek": peek}, "peek interleaves"),
         (Log, {"add": stream}, "there is none"),
         (Log, {"add": hides_await}, "there is none"),
         (Log, {"batch_turns": 50}, "50 is neither"),

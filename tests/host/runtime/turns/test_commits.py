@@ -18,9 +18,13 @@ pytestmark = pytest.mark.virtual_time
 class Alarm(Actor):
     events = persistent(list[str])
 
-    @method(interleave=True)
+    @method
     async def record(self, event: str) -> None:
         self.events.append(event)
+
+    @method(interleave=True)
+    async def schedule_beside(self, name: str, after_s: float = 0) -> None:
+        await self.schedule(name, after_s=after_s)
 
     @method
     async def read(self) -> list[str]:
@@ -40,7 +44,7 @@ class Alarm(Actor):
     async def cancel(self, name: str) -> None:
         await self.context.cancel_reminder(name)
 
-    @method(interleave=True)
+    @method
     async def delete(self, before_s: float) -> None:
         await asyncio.sleep(before_s)
         await self.context.delete()
@@ -105,16 +109,16 @@ async def test_overlapping_commit_keeps_rescheduled_reminder() -> None:
         alarm = cluster.client.actor(Alarm, "a")
         await alarm.schedule("snooze")
         await cluster.advance(1400)
-        await alarm.record("overlap")
+        await alarm.schedule_beside("overlap")
         await cluster.advance(2000)
-        assert await alarm.read() == ["snooze", "overlap", "snooze"]
+        assert await alarm.read() == ["snooze", "snooze", "overlap"]
 
 
 async def test_turn_that_sets_reminder_fails_if_actor_is_deleted_meanwhile() -> None:
     async with ActorTestCluster([Alarm]) as cluster:
         alarm = cluster.client.actor(Alarm, "a")
         with pytest.raises(ActorFailedError, match="deleted by another turn"):
-            await asyncio.gather(alarm.schedule("ring", after_s=0.4), alarm.delete(0.2))
+            await asyncio.gather(alarm.schedule_beside("ring", after_s=0.4), alarm.delete(0.2))
 
 
 async def test_save_cannot_replace_unloaded_state() -> None:
@@ -130,11 +134,15 @@ async def test_save_cannot_replace_unloaded_state() -> None:
             await cluster.client.actor(Blind, "a").save(b"second")
 
 
-@pytest.mark.parametrize("reminder", ["works", "fails"])
-@pytest.mark.parametrize(("save", "outcome"), [("works", "saved 2"), ("fails", "BrokenActivationError")])
-async def test_on_deactivate_can_save_only_if_previous_save_succeeded(save: str, reminder: str, outcome: str) -> None:
-    """Whether `on_deactivate` may save must not depend on the outcome of a reminder write since the previous save."""
-
+@pytest.mark.parametrize(
+    ("save", "reminder", "outcome"),
+    [
+        ("works", "works", "saved 2"),
+        ("works", "fails", "BrokenActivationError"),
+        ("fails", "works", "BrokenActivationError"),
+    ],
+)
+async def test_on_deactivate_can_save_only_if_every_commit_was_answered(save: str, reminder: str, outcome: str) -> None:
     class Reminding(Cart):
         @method
         async def add_twice(self) -> None:

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from itertools import product
 
 import pytest
 
-from callboard.host import Actor, StoreError, method, persistent
+from callboard.host import Actor, method, persistent
 from callboard.testing import ActorTestCluster
 
 pytestmark = pytest.mark.virtual_time
@@ -16,7 +15,7 @@ pytestmark = pytest.mark.virtual_time
 class Cart(Actor):
     items = persistent(list[str])
 
-    @method(interleave=True)
+    @method
     async def delete_if_empty(self, before_s: float, after_s: float) -> None:
         await asyncio.sleep(before_s)
         if not self.items:
@@ -29,20 +28,21 @@ class Cart(Actor):
         self.items.append("tea")
         await asyncio.sleep(after_s)
 
-    @method(interleave=True)
+    @method
     async def check_out(self) -> None:
         self.items.append("receipt")
         await self.context.delete()
 
-    @method
-    async def remind(self) -> None:
-        await asyncio.sleep(0.3)
+    @method(interleave=True)
+    async def remind(self, before_s: float, after_s: float) -> None:
+        await asyncio.sleep(before_s)
         await self.context.remind("later", due_ms=1000)
+        await asyncio.sleep(after_s)
 
     async def on_reminder(self, name: str, payload: bytes) -> None:
         self.items.append(name)
 
-    @method
+    @method(interleave=True)
     async def get(self, before_s: float = 0) -> list[str]:
         await asyncio.sleep(before_s)
         return self.items
@@ -67,47 +67,57 @@ async def test_background_task_cannot_delete_its_actor() -> None:
     assert "only in a turn" in errors[0]
 
 
-async def test_background_task_cannot_save_while_its_deleted_actor_deactivates() -> None:
-    errors = []
-
-    class Saving(Cart):
-        async def on_activate(self) -> None:
-            self.context.start_task(self.save_when_cancelled())
-
-        async def save_when_cancelled(self) -> None:
-            try:
-                await asyncio.Event().wait()
-            finally:
-                self.items.append("late")
-                try:
-                    await self.context.save_state()
-                except StoreError as error:
-                    errors.append(str(error))
-
-    async with ActorTestCluster([Saving]) as cluster:
-        await cluster.client.actor(Saving, "a").delete_if_empty(1, 0)
-        await cluster.advance(100)
-    assert errors == ["default/Saving/a was deleted by another turn, so these changes were not saved"]
-
-
-async def test_acknowledged_change_survives_concurrent_delete() -> None:
-    async with ActorTestCluster([Cart]) as cluster:
-        for times in product((0.1, 0.3, 0.5), (0, 0.3)):
-            cart = cluster.client.actor(Cart, str(times))
-            failed, _ = await asyncio.gather(cart.add(*times), cart.delete_if_empty(0.2, 0.2), return_exceptions=True)
-            assert await cart.get() == ([] if failed else ["tea"]), times
-
-
 async def test_read_only_turn_succeeds_despite_concurrent_delete() -> None:
     async with ActorTestCluster([Cart]) as cluster:
         cart = cluster.client.actor(Cart, "a")
         await asyncio.gather(cart.get(1), cart.check_out())
 
 
-async def test_acknowledged_reminder_survives_concurrent_delete() -> None:
+@pytest.mark.parametrize(("before_s", "after_s"), [(0, 0.5), (0.3, 0.2), (0.5, 0)])
+async def test_reminder_that_would_follow_a_deletion_fails(before_s: float, after_s: float) -> None:
     async with ActorTestCluster([Cart]) as cluster:
         cart = cluster.client.actor(Cart, "a")
-        failed, error = await asyncio.gather(cart.remind(), cart.delete_if_empty(0.2, 0.2), return_exceptions=True)
+        calls = cart.remind(before_s, after_s), cart.delete_if_empty(0.2, 0.2)
+        failed, deleted = await asyncio.gather(*calls, return_exceptions=True)
         await cluster.advance(5000)
-        assert (failed, await cart.get()) == (None, ["later"])
-        assert "was not deleted" in str(error)
+        assert "deleted" in str(failed)
+        assert (deleted, await cart.get()) == (None, [])
+
+
+class Session(Actor):
+    reentrant = sends_messages = True
+    visits = persistent(int)
+
+    @method
+    async def visit(self) -> int:
+        self.visits += 1
+        return self.visits
+
+    @method
+    async def send_expiry(self, actor_id: str, saves: bool) -> None:
+        await self.context.send(Session, actor_id).expire(saves)
+
+    @method
+    async def expire(self, saves: bool) -> None:
+        await self.context.actor(Session, self.context.actor_id).delete(saves)
+
+    @method
+    async def delete(self, saves: bool) -> None:
+        await self.context.delete()
+        if saves:
+            await self.context.save_state()
+
+
+@pytest.mark.parametrize("saves", [False, True])
+async def test_message_cannot_delete_its_receiver_through_a_call(saves: bool, caplog: pytest.LogCaptureFixture) -> None:
+    """The message would stay in the store, and each retry would delete the actor again."""
+    async with ActorTestCluster([Session]) as cluster:
+        session = cluster.client.actor(Session, "a")
+        await session.visit()
+        await cluster.client.actor(Session, "sender").send_expiry("a", saves)
+        for visits in (2, 3):
+            await cluster.advance(5000)
+            assert await session.visit() == visits
+        assert "call `delete` in the message's own method" in caplog.text
+        await session.expire(saves)  # a call may do so
+        assert await session.visit() == 1

@@ -16,13 +16,14 @@ from callboard.host import (
     CallError,
     Commit,
     MemoryStore,
+    OutcomeUnknownError,
     StateStore,
     StoreError,
     StoreUnavailableError,
     method,
     persistent,
 )
-from callboard.host.stores.base import Reminder, Stored
+from callboard.host.stores.base import Reminder
 from callboard.testing import ActorTestCluster
 from harness.seeded_bugs import BUGS, inject_bug
 from tests.properties.reference.faulty_link import FaultyLink
@@ -89,15 +90,15 @@ def start_reads(account: Account, *waits_s: float) -> asyncio.Future[Any]:
     return asyncio.gather(*map(account.read, waits_s), return_exceptions=True)
 
 
+@pytest.mark.parametrize("fault", ["fails", "loses response"])
 @pytest.mark.parametrize("period_ms", [None, 10**9])
-async def test_read_that_saves_a_handlers_change_completes_its_reminder(period_ms: int | None) -> None:
-    store = FailingStore(completes, "fails")
+async def test_handler_changes_the_state_once_although_its_commit_fails(period_ms: int | None, fault: str) -> None:
+    store = FailingStore(completes, fault)
     async with ActorTestCluster([Account], hosts=2, store=store) as cluster:
         account = cluster.client.actor(Account, "a")
         await account.open(period_ms=period_ms)
         await cluster.until(lambda: not store.faults)
-        assert await account.read() == 100
-        await cluster.kill(cluster.owner(Account, "a"))
+        assert await account.read() == (0 if fault == "fails" else 100)
         await cluster.advance(30_000)
         assert await account.read() == 100
 
@@ -127,16 +128,16 @@ async def test_completion_that_fails_during_a_move_takes_the_change_with_it() ->
         assert await account.read() == 100
 
 
-async def test_subscription_outlasts_a_brief_store_outage() -> None:
-    store = FailingStore(completes, "fails")
-    async with ActorTestCluster([Account], store=store) as cluster:
+async def test_unanswered_commit_ends_the_subscriptions_with_their_activation() -> None:
+    async with ActorTestCluster([Account], store=FailingStore(completes, "fails")) as cluster:
         account = cluster.client.actor(Account, "a")
         await account.open()
+        with pytest.raises(OutcomeUnknownError, match="its activation ended"):
+            await drain(account.watch())
         assert [cents async for cents in account.watch()][-1] == 100
-        assert not store.faults
 
 
-async def test_commit_that_is_queued_before_a_handlers_deletion_makes_that_deletion() -> None:
+async def test_readers_commit_stores_no_part_of_a_handler_that_deletes() -> None:
     """If it saved 300 cents without the deletion, the next attempt would count past them."""
     commits = []
 
@@ -183,33 +184,6 @@ async def test_read_does_not_save_the_change_of_a_handler_whose_deletion_is_reje
         await account.open(5)
         await start_reads(account, 1.5)
         assert await account.read() == 5
-
-
-async def test_handler_keeps_its_timer_once_a_read_has_completed_its_reminder() -> None:
-    fired = []
-
-    class Timing(Account):
-        async def on_reminder(self, name: str, payload: bytes) -> None:
-            self.cents += 100
-            self.context.start_timer("follow-up", self.record, due_ms=3000)
-
-        async def record(self) -> None:
-            fired.append(self.cents)
-
-        @method(interleave=True)
-        async def spoil(self) -> None:
-            self.cents = "many"  # type: ignore[assignment]
-
-    store = FailingStore(completes, "fails")
-    async with ActorTestCluster([Timing], store=store) as cluster:
-        account = cluster.client.actor(Timing, "a")
-        await account.open()
-        await cluster.until(lambda: not store.faults)
-        await account.read()
-        with pytest.raises(CallError):
-            await account.spoil()  # fails the handler's retry, which has nothing left to do
-        await cluster.advance(5000)
-    assert len(fired) == 1
 
 
 @pytest.mark.parametrize("faults", [["loses response"], ["loses response", "fails"]])
@@ -308,15 +282,9 @@ class Planner(Account):
         await asyncio.sleep(wait_s)
         yield None
 
-    @method(interleave=True)
+    @method
     async def add(self) -> None:
         self.cents += 1
-
-    @method(interleave=True)
-    async def follow(self, period_s: float) -> AsyncIterator[int]:
-        while True:
-            yield self.cents
-            await asyncio.sleep(period_s)
 
 
 async def drain(stream: AsyncIterator[object]) -> None:
@@ -324,15 +292,16 @@ async def drain(stream: AsyncIterator[object]) -> None:
         pass
 
 
-async def test_subscription_fails_if_its_reminder_is_given_up_with_another_turn() -> None:
-    async with ActorTestCluster([Planner], store=connect("request lost")[1]) as cluster:
+async def test_subscription_stores_its_reminder_although_another_turn_is_rejected() -> None:
+    _, store = connect("rejected")
+    async with ActorTestCluster([Planner], store=store) as cluster:
         planner = cluster.client.actor(Planner, "a")
         reading = asyncio.ensure_future(drain(planner.plan(1, 1)))
         await cluster.advance(100)
-        with pytest.raises(CallError, match="request lost"):
+        with pytest.raises(CallError, match="rejected"):
             await planner.add()
-        with pytest.raises(CallError, match="given up"):
-            await reading
+        await reading
+        assert await store.load_reminder(ActorKey("default", "Planner", "a"), "plan 0", fence=0)
 
 
 async def test_rejected_commit_of_a_reader_who_has_left_fails_no_later_call() -> None:
@@ -344,58 +313,6 @@ async def test_rejected_commit_of_a_reader_who_has_left_fails_no_later_call() ->
         reading.cancel()
         await cluster.advance(3000)
         assert await planner.read() == 0
-
-
-async def test_cancelled_call_leaves_its_changes_to_a_subscription_that_waits_for_them() -> None:
-    link, store = connect()
-    async with ActorTestCluster([Planner], store=store) as cluster:
-        planner = cluster.client.actor(Planner, "a")
-        reading = asyncio.ensure_future(drain(planner.follow(2)))
-        await cluster.advance(100)
-        link.latency_s = 1.25
-        calls = []
-        for _ in range(2):
-            calls.append(asyncio.ensure_future(planner.add()))
-            await cluster.advance(100)
-        calls[1].cancel()
-        await cluster.advance(10_000)
-        assert not reading.done()
-        reading.cancel()
-
-
-async def test_subscription_outlasts_a_failure_after_its_reminder_was_stored() -> None:
-    link, store = connect()
-    async with ActorTestCluster([Planner], store=store) as cluster:
-        planner = cluster.client.actor(Planner, "a")
-        reading = asyncio.ensure_future(drain(planner.plan(1, 1)))
-        await cluster.advance(100)
-        await planner.add()
-        link.faults = ["request lost"]
-        with pytest.raises(CallError, match="request lost"):
-            await planner.add()
-        await reading
-
-
-async def test_reader_who_leaves_during_a_failing_commit_keeps_a_tasks_changes() -> None:
-    class Counting(Planner):
-        @method
-        async def count_later(self) -> None:
-            async def work() -> None:
-                await asyncio.sleep(0.5)
-                self.cents += 7
-                link.faults, link.latency_s = ["request lost"], 0.5
-
-            self.context.start_task(work())
-
-    link, store = connect()
-    async with ActorTestCluster([Counting], store=store) as cluster:
-        counting = cluster.client.actor(Counting, "a")
-        await counting.count_later()
-        reading = asyncio.ensure_future(drain(counting.follow(1)))
-        await cluster.advance(1100)
-        reading.cancel()
-        await cluster.advance(3000)
-        assert await counting.read() == 7
 
 
 class Renewing(Account):
@@ -492,20 +409,23 @@ async def test_rejected_raw_save_is_not_stored_later() -> None:
         assert (await store.load(RAW, 0)).value is None
 
 
-async def test_raw_saves_that_share_a_commit_share_its_rejection() -> None:
-    async with ActorTestCluster([Raw], store=connect("none", "rejected", latency_s=0.1)[1]) as cluster:
+async def test_rejected_raw_save_fails_no_other() -> None:
+    _, store = connect("none", "rejected", latency_s=0.1)
+    async with ActorTestCluster([Raw], store=store) as cluster:
         raw = cluster.client.actor(Raw, "a")
         await raw.run(["load"])
-        _, second, third = await asyncio.gather(*(raw.run([f"save {n}"]) for n in range(3)), return_exceptions=True)
-        assert isinstance(second, CallError)
-        assert str(second) == str(third)
+        outcomes = await asyncio.gather(*(raw.run([f"save {n}"]) for n in range(3)), return_exceptions=True)
+        assert [isinstance(each, CallError) for each in outcomes] == [False, True, False]
+        assert (await store.load(RAW, 0)).value == b"2"
 
 
-async def test_failed_raw_save_does_not_replace_what_was_loaded_after_it() -> None:
-    _, store = connect("request lost", "request lost")
-    async with ActorTestCluster([Raw], store=store) as cluster:
-        loaded = await cluster.client.actor(Raw, "a").run(["try 1", "try 2", "load", "remind"])
-        assert (await store.load(RAW, 0)).value == loaded
+@pytest.mark.parametrize("step", ["load", "save 2", "remind"])
+async def test_method_cannot_use_the_store_after_an_unanswered_raw_save(step: str) -> None:
+    async with ActorTestCluster([Raw], store=connect("response lost")[1]) as cluster:
+        raw = cluster.client.actor(Raw, "a")
+        with pytest.raises(CallError, match="only its next activation"):
+            await raw.run(["try 1", step])
+        assert await raw.run(["load"]) == b"1"
 
 
 async def test_cancelled_read_does_not_interrupt_a_later_turns_commit() -> None:
@@ -539,20 +459,3 @@ def test_killed_hosts_abandoned_commit_is_collected_without_an_event_loop() -> N
 
     asyncio.run(kill_during_commit())
     gc.collect()  # pytest reports an exception in a finalizer
-
-
-@pytest.mark.parametrize("version", [1, 7])
-async def test_version_that_cleanup_has_raised_confirms_no_commit(version: int) -> None:
-    link, store = connect("request lost")
-    async with ActorTestCluster([Planner], store=store) as cluster:
-        planner, key = cluster.client.actor(Planner, "a"), ActorKey("default", "Planner", "a")
-        waiting = asyncio.ensure_future(drain(planner.plan(1, 1)))
-        reads = start_reads(planner, 2)
-        await cluster.advance(100)
-        with pytest.raises(CallError, match="request lost"):
-            await planner.read()
-        memory = cast("MemoryStore", link.store)
-        memory._values[key] = Stored(None, version)  # as `forget_unused` does, if a neighbor's row had this version
-        with pytest.raises(CallError, match="no state that could show"):
-            await waiting
-        await reads

@@ -12,16 +12,7 @@ from typing import Any, ClassVar
 
 import pytest
 
-from callboard.host import (
-    Actor,
-    ActorFailedError,
-    DeactivationReason,
-    OutcomeUnknownError,
-    ReminderQuery,
-    StoreError,
-    method,
-    persistent,
-)
+from callboard.host import Actor, ActorFailedError, DeactivationReason, ReminderQuery, StoreError, method, persistent
 from callboard.testing import ActorTestCluster
 
 
@@ -161,9 +152,7 @@ async def test_external_callback_can_call_actor(cluster: ActorTestCluster) -> No
     assert await actors[0].context.actor(Booking, "a").read() == []
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("end", ["returns", "raises", "awaits the task"])
-async def test_a_background_task_cannot_commit_half_a_turn(cluster: ActorTestCluster, end: str) -> None:
+async def test_a_background_task_cannot_commit_half_a_turn(cluster: ActorTestCluster) -> None:
     halfway, tasks = asyncio.Event(), list[asyncio.Task[None]]()
 
     async def flush(actor: Booking) -> None:
@@ -172,18 +161,13 @@ async def test_a_background_task_cannot_commit_half_a_turn(cluster: ActorTestClu
 
     async def transfer(actor: Booking) -> None:
         actor.events.append("debit")
-        await actor.context.remind("receipt", due_ms=0)
         halfway.set()
-        await (asyncio.wait(tasks) if end == "awaits the task" else asyncio.sleep(1))
-        if end == "raises":
-            raise ConnectionError("planned")
-        actor.events.append("credit")
+        await asyncio.wait(tasks)
 
     await play(cluster, lambda actor: tasks.append(actor.context.start_task(flush(actor))))
-    await play(cluster, lambda actor: actor.context.start_timer("transfer", lambda: transfer(actor), due_ms=1))
-    await cluster.advance(12_000)
-    assert await read(cluster) == ([] if end == "raises" else ["debit", "credit", "receipt"])
-    with nullcontext() if end == "returns" else pytest.raises(OutcomeUnknownError):
+    await play(cluster, transfer, fails=True)
+    assert await read(cluster) == []
+    with pytest.raises(RuntimeError, match="can call save_state only in a turn"):
         tasks[0].result()
 
 
@@ -284,8 +268,9 @@ class Feed(Actor):
     async def follow(self) -> None:
         while True:
             await asyncio.sleep(1)
-            self.count += 1
-            await self.context.save_state()
+            await self.context.remind("late", due_ms=10**9)
+
+    async def on_reminder(self, name: str, payload: bytes) -> None: ...
 
     @method
     async def end(self) -> None:

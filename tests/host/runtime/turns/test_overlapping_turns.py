@@ -78,7 +78,7 @@ async def test_self_call_during_deactivation_does_not_deadlock(*, deletes: bool,
 
 @pytest.mark.slow
 @pytest.mark.parametrize("oversized", [False, True])
-async def test_unsavable_state_fails_overlapping_calls_but_not_later_calls(*, oversized: bool) -> None:
+async def test_unsavable_state_fails_no_other_call(*, oversized: bool) -> None:
     async with ActorTestCluster([Tally]) as cluster:
         tally, polls = cluster.client.actor(Tally, "a"), list[asyncio.Task[list[str]]]()
         await tally.add()
@@ -88,6 +88,4 @@ async def test_unsavable_state_fails_overlapping_calls_but_not_later_calls(*, ov
             if number == 0:
                 with pytest.raises(ActorFailedError):
                     await tally.spoil(oversized)
-        first, *later = await asyncio.gather(*polls, return_exceptions=True)
-        assert isinstance(first, ActorFailedError)
-        assert later == [["count"]] * 3
+        assert await asyncio.gather(*polls) == [["count"]] * 4

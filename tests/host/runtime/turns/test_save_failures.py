@@ -67,8 +67,10 @@ class Tally(Actor):
 
     @method(interleave=True)
     async def stream_interleaved(self) -> AsyncIterator[int]:
-        self.count += 1
+        await self.context.remind("later", due_ms=10**9)
         yield self.count
+
+    async def on_reminder(self, name: str, payload: bytes) -> None: ...
 
     @method
     async def raise_after_failed_save(self) -> None:

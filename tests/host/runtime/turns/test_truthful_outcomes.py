@@ -52,9 +52,6 @@ class Shop(Actor):
                     await asyncio.sleep(0.05)
                 case "save":
                     await self.context.save_state()
-                case "save-in-group":
-                    async with asyncio.TaskGroup() as tasks:
-                        tasks.create_task(self.context.save_state())
                 case "save-and-wait":
                     try:
                         await self.context.save_state()
@@ -62,8 +59,6 @@ class Shop(Actor):
                         await asyncio.sleep(0.05)
                 case "save-in-parallel":
                     await asyncio.gather(self.apply("order save"), self.apply("order send wake save"))
-                case "task":
-                    self.context.start_task(self.apply("sleep order wake"))
                 case "delete":
                     await self.context.delete()
                 case _:
@@ -115,14 +110,13 @@ async def collect(results: AsyncGenerator[int, None], seen: list[int | type]) ->
         ("order send wake save", "", ["rejected"], MessageLimitError, 0),
         ("order wake flood", "", [], MessageLimitError, 0),
         ("order save order send wake", "", ["none", "rejected"], MessageLimitError, 1),
-        ("order send wake", "sleep", ["rejected"], OutcomeUnknownError, 1),
-        ("order send save-in-group", "sleep", ["rejected"], OutcomeUnknownError, 1),
-        ("order wake sleep order send", "", ["none", "rejected"], MessageLimitError, 1),
-        ("order send wake save-and-wait", "", ["rejected"], OutcomeUnknownError, 1),
-        ("save-in-parallel", "", ["none", "rejected"], OutcomeUnknownError, 2),
+        ("order send wake", "sleep", ["rejected"], MessageLimitError, 0),
+        ("order wake sleep order send", "", ["rejected"], MessageLimitError, 0),
+        ("order send wake save-and-wait", "", ["rejected"], MessageLimitError, 0),
+        ("save-in-parallel", "", ["none", "rejected"], MessageLimitError, 1),
     ],
 )
-async def test_only_a_turn_that_is_not_stored_fails_with_the_message_limit(
+async def test_turn_that_fails_with_the_message_limit_is_not_stored(
     *, steps: str, overlapping: str, faults: list[str], cause: type, stored: int, caplog: pytest.LogCaptureFixture
 ) -> None:
     cluster, link = make_cluster()
@@ -143,20 +137,18 @@ async def test_only_a_turn_that_is_not_stored_fails_with_the_message_limit(
 @pytest.mark.parametrize(
     ("calls", "faults", "expected"),
     [
-        (["order wake sleep raise"], [], [0, OutcomeUnknownError]),
+        (["order wake"], ["rejected"], [0, OutcomeUnknownError]),
         (["order wake"], ["request lost"], [0, OutcomeUnknownError]),
-        (["task", "sleep", "raise"], [], [0, 1]),  # the second call has saved the task's change
-        (["task", "", "raise"], [], [0, OutcomeUnknownError]),
-        (["put wake sleep raise"], [], [0, OutcomeUnknownError]),
+        (["order wake sleep raise"], [], [0, 0]),
+        (["put wake sleep raise"], [], [0, 0]),
         (["order wake raise"], [], [0, 0]),
-        (["wake sleep raise"], [], [0, 0]),
         (["order sleep raise", "wake"], [], [0, 0]),
         (["wake", "order raise"], [], [0, 0]),
-        (["wake", "order"], ["request lost"], [0, 0]),
+        (["wake", "order"], ["rejected"], [0, 0]),
         (["send wake"], ["rejected"], [0, 0]),
     ],
 )
-async def test_subscription_ends_only_if_it_may_have_read_an_undone_change(
+async def test_subscription_ends_only_if_a_commit_that_it_may_show_fails(
     calls: list[str], faults: list[str], expected: list[int | type]
 ) -> None:
     cluster, link = make_cluster()

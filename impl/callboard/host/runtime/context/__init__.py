@@ -1,1 +1,1 @@
-"""What an actor uses through `self.context`: its transaction, timers and background tasks."""
+"""What an actor uses through `self.context`: its state, timers and background tasks."""

@@ -76,7 +76,7 @@ class FunctionRunner:
 
     async def _call(self, activation: Activation, definition: OwnedFunction) -> BaseException | None:
         def is_held() -> bool:
-            return self._grants.passes_lease_check(activation, self._system.clock.now_ms()) and not ended
+            return self._grants.passes_lease_check(activation.grant, self._system.clock.now_ms()) and not ended
 
         ended = False
         try:

@@ -1,0 +1,33 @@
+"""The copy of a persistent attribute that a reader gets."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from attrs import define, field
+
+from callboard.host.serialization.unknown_fields import UnknownFields
+
+
+@define(eq=False)
+class Snapshot:
+    """A savepoint's value, in objects of its own."""
+
+    source: bytes | None
+    """What it was decoded from. Compared by identity."""
+    value: Any
+    unknown: UnknownFields | None
+    """Fields that only other releases of the actor's class have. The reader's results and calls pass them on."""
+    _is_unchanged: Callable[[Any], bool]
+    users: int = field(init=False, default=0)
+    """How many subscriptions have shared it."""
+    is_checked: bool = field(init=False, default=True)
+    """Nobody has used it since `is_intact` encoded it."""
+    _is_spoiled: bool = field(init=False, default=False)
+
+    def is_intact(self) -> bool:
+        """Return whether no check has found a change."""
+        if not (self.is_checked or self._is_spoiled):
+            self.is_checked, self._is_spoiled = True, not self._is_unchanged(self.value)
+        return not self._is_spoiled

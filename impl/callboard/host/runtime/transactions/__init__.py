@@ -1,0 +1,1 @@
+"""Makes the turns of an activation atomic. Start with `transaction`."""
