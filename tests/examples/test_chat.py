@@ -15,7 +15,7 @@ from attrs import Factory, define
 from httpx2 import ASGITransport, AsyncClient
 from playwright.async_api import Locator, expect
 
-from callboard.host import CallError, Router
+from callboard.host import CallError, ReminderQuery, Router
 from callboard.testing import ActorTestCluster
 from harness.cluster.processes import DEADLINE_S, Cluster, wait_until
 from harness.tools.docs import GUIDE, extract_blocks
@@ -105,6 +105,21 @@ async def test_a_question_during_an_answer_is_accepted_once() -> None:
             assert not screen.is_done(0)
             await cluster.until(lambda: screen.is_done(1))
             screen.assert_complete("why", "how")
+
+
+@pytest.mark.usefixtures("changing_model")
+async def test_a_late_word_from_a_former_host_is_ignored() -> None:
+    async with ActorTestCluster([example.Chat]) as cluster:
+        chat = cluster.client.actor(example.Chat, "a")
+        async with watch(chat) as screen:
+            await chat.ask("1", "hang")
+            await cluster.until(lambda: bool(screen.get_words(0)))
+            assert not await chat.append("1", 0, "late ")
+            await chat.stop("1")
+            assert not await chat.append("1", len(screen.exchanges[0].answer), "late ")
+            await cluster.until(lambda: screen.is_done(0))
+            assert len(screen.get_words(0)) == 1
+        assert not await cluster.store.list_reminders(ReminderQuery("default", "Chat"))
 
 
 @pytest.mark.slow
