@@ -144,9 +144,9 @@ async def test_new_store_needs_an_encoding_that_holds_every_id(server: PostgresS
 async def test_server_without_fsync_is_a_risk(fsync: str) -> None:
     with PostgresServer(durable=fsync == "on") as server:
         async with open_store(server.dsn("postgres")) as store:
-            at_start = await store.list_risks()
+            at_start = store.list_risks()
             await store.read_identity()
-            assert await store.list_risks() == at_start
+            assert store.list_risks() == at_start
     assert ["fsync=off" in each for each in at_start] == [True] * (fsync == "off")
 
 

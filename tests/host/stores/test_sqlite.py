@@ -313,10 +313,10 @@ async def test_older_sqlite_is_refused(store: SqliteStore, monkeypatch: pytest.M
     ("versions", "is_risky"),
     [("3.34.1 3.44.5 3.45.9 3.50.6 3.51.2", True), ("3.44.6 3.44.7 3.50.7 3.51.3 3.53.0", False)],
 )
-async def test_versions_with_known_corruption_are_named(
-    store: SqliteStore, monkeypatch: pytest.MonkeyPatch, versions: str, is_risky: bool
+def test_versions_with_known_corruption_are_named(
+    monkeypatch: pytest.MonkeyPatch, versions: str, is_risky: bool
 ) -> None:
     for version in versions.split():
         monkeypatch.setattr(sqlite3, "sqlite_version", version)
         monkeypatch.setattr(sqlite3, "sqlite_version_info", tuple(map(int, version.split("."))))
-        assert [f"SQLite {version} can" in each for each in await store.list_risks()] == [True] * is_risky
+        assert [f"SQLite {version} can" in each for each in SqliteStore("unused").list_risks()] == [True] * is_risky

@@ -9,11 +9,13 @@ from __future__ import annotations
 import os
 import threading
 from contextlib import suppress
+from operator import attrgetter
 from pathlib import Path
 
 from callboard.host.common.errors import StoreUnavailableError
 from callboard.util.portability import is_mount_point
 
+_identify = attrgetter("st_ino", "st_dev")
 _creating = threading.Lock()
 """Closing any descriptor of a file releases all of the process's locks on it, so no other store may open it earlier."""
 
@@ -44,16 +46,16 @@ class OpenFiles:
     def __init__(self, path: Path) -> None:
         database = path.resolve()  # as SQLite does
         self.log = Path(f"{database}-wal")
-        self._opened = {name: os.stat(name) for name in (str(database), str(self.log), f"{database}-shm")}  # noqa: PTH116
-        self.inode = self._opened[str(database)].st_ino
+        names = (str(database), str(self.log), f"{database}-shm")
+        self._opened = [(name, _identify(os.stat(name))) for name in names]  # noqa: PTH116
+        self.inode = self._opened[0][1][0]
 
     def find_lost(self) -> str | None:
         """Return the path of a file that has been deleted or replaced since, if any."""
-        for name, opened in self._opened.items():
-            try:
-                found = os.stat(name)  # noqa: PTH116  # this runs for each batch, and pathlib is slower
-            except (FileNotFoundError, NotADirectoryError):
-                return name
-            if found.st_ino != opened.st_ino or found.st_dev != opened.st_dev:
-                return name
+        try:
+            for name, identity in self._opened:
+                if _identify(os.stat(name)) != identity:  # noqa: PTH116  # twice for each batch, and pathlib is slower
+                    return name
+        except (FileNotFoundError, NotADirectoryError) as error:
+            return str(error.filename)
         return None
