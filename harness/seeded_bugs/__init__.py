@@ -19,6 +19,7 @@
     server      the replica's I/O layer
     fitness     leader step-down
     engine      the embedded Raft engine
+    etcd        the etcd engine
     resources   permits, shared dials and reused ids
     local       disks, log pipes and lifetime limits
     repetition  a second change, fault, turn or namespace
@@ -40,6 +41,7 @@ from harness.seeded_bugs import (
     drains,
     engine,
     entries,
+    etcd,
     fitness,
     handoff,
     host_rules,
@@ -79,6 +81,7 @@ PARTS = (
     server,
     fitness,
     engine,
+    etcd,
     resources,
     local,
     repetition,

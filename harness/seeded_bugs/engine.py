@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+import msgspec
 import pytest
 
 from callboard.consensus.interface import ApplyResult, NotApplied, OutcomeUnknown
@@ -219,6 +220,18 @@ def unverified_tail_is_committed(patched: pytest.MonkeyPatch) -> None:
 
 
 @bug(*LOST)
+def snapshot_is_verified_by_length(patched: pytest.MonkeyPatch) -> None:
+    """A follower whose log reaches a snapshot's index commits its own entries up to there, whatever their term."""
+    original = GuardedRaft._on_chunk
+
+    def on_chunk(self: Any, node: Any, message: codec.SnapshotChunk) -> None:
+        term = self._journal.term_at(message.index)
+        original(self, node, message if term is None else msgspec.structs.replace(message, index_term=term))
+
+    patched.setattr(GuardedRaft, "_on_chunk", on_chunk)
+
+
+@bug(*LOST)
 def old_acknowledgements_count(patched: pytest.MonkeyPatch) -> None:
     """V3: the term of an acknowledgement is ignored."""
     original = GuardedRaft._on_acknowledge
@@ -362,6 +375,36 @@ def remote_reads_skip_the_barrier(patched: pytest.MonkeyPatch) -> None:
         reply(peer_id, codec.ReadIndexReply(number, 1))
 
     patched.setattr(LinearizableReads, "add_remote", add_remote)
+
+
+@bug(*REPLIES)
+def reads_join_an_entry_in_flight(patched: pytest.MonkeyPatch) -> None:
+    """A read is confirmed by an entry that the leader appended before the read began."""
+
+    def add(self: LinearizableReads, ticket: ReadTicket) -> None:
+        (self._at_entry[max(self._at_entry)][0] if self._at_entry else self._waiting).append(ticket)
+
+    patched.setattr(LinearizableReads, "add", add)
+
+
+@bug(*REPLIES)
+def read_numbers_restart(patched: pytest.MonkeyPatch) -> None:
+    """Each process numbers its reads from 1, so the reply to its predecessor's read can confirm one."""
+    patched.setattr(core, "LinearizableReads", lambda retry_s, **_: LinearizableReads(retry_s, 0))
+
+
+@bug("DurableMembership", "ElectionSafety")
+def replacement_votes_early(patched: pytest.MonkeyPatch) -> None:
+    """The replacement of a lost disk becomes a full member before it has the committed entries."""
+
+    def finish_joining(self: Core) -> None:
+        if self._joining is not None:
+            self._raft.end_joining()
+            self._journal.sync()
+            self._joining.finished()
+            self._joining = None
+
+    patched.setattr(Core, "_finish_joining", finish_joining)
 
 
 @bug("EngineFailed")

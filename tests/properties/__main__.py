@@ -48,6 +48,8 @@ def _choose_machine(bug: str) -> str:
     for name, machine in MACHINES.items():
         if machine is find_machine(BUGS[bug]):
             return name
+    if engine := {"engine": "raft-steps", "etcd": "etcd"}.get(BUGS[bug].part):
+        return engine
     # For each other machine, the test file or its parameter is named after it.
     tests = collect_claims("tests/properties").get(bug, ())
     claiming = (name for name in MACHINES for test in tests if f"/test_{name}" in test or f"[{name}]" in test)
@@ -60,7 +62,8 @@ def _choose_machine(bug: str) -> str:
     "--time",
     "time_ms",
     type=DurationMs(),
-    help="Keep searching for this long.  [default: 1m for handoff and one batch of each other search; 5m with --bug]",
+    help="Keep searching for this long.  [default: up to 1m for each walk of the handoff and the engines, and one "
+    "batch of each other search; 5m with --bug]",
 )
 @click.option("--bug", metavar="NAME", help="Inject this seeded bug.")
 @click.option("--seed", type=int, default=lambda: random.randrange(10**6), help="The first seed.  [default: random]")

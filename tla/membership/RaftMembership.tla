@@ -18,7 +18,7 @@
 \* Log!Name is defined in ReplicatedLog.tla. The code of those steps guards the PySyncObj library, which runs Raft.
 \* To check the code against this module, after `make setup`:
 \*     .venv/bin/python -m harness.traces --spec RaftMembership
-\*     .venv/bin/python -m pytest tests/consensus/pysyncobj_engine/test_walks.py tests/server/test_proposer.py
+\*     .venv/bin/python -m pytest tests/properties/engines tests/server/test_proposer.py
 EXTENDS Integers, FiniteSets, Sequences
 
 CONSTANTS

@@ -258,3 +258,27 @@ async def test_command_written_despite_quota_error_is_applied() -> None:
     running.cancel()
     assert store.log() == [b"written"]
     assert [type(each) for each in ends] == [ApplyResult, NotApplied]
+
+
+@pytest.mark.parametrize("obstacle", ["rejection", "snapshot"])
+async def test_command_written_despite_quota_error_is_not_rejected_if_its_entry_cannot_be_read(obstacle) -> None:
+    store, requests = Store(), []
+    store.put(KEYS.head, encode(Head(index=0, token=b"")))
+
+    def without_space(request: rpc.TxnRequest) -> None:
+        requests.append(request)
+        if len(requests) == 1:
+            store.txn(request)
+            if obstacle == "snapshot":
+                store.delete(KEYS.entry(1))
+            raise EtcdRejected("etcdserver: mvcc: database space exceeded")
+        if len(requests) == 2 and obstacle == "rejection":
+            raise EtcdRejected("etcdserver: permission denied")
+
+    leader = Leader("a", store, random.Random(0), without_space)
+    leader.client.is_reliable = True
+    await leader.start_term()
+    running = asyncio.ensure_future(leader.proposer.run())
+    end = await capture_outcome(leader.proposer.propose(b"written", timeout_ms=5000))
+    running.cancel()
+    assert isinstance(end, ApplyResult if obstacle == "rejection" else OutcomeUnknown)

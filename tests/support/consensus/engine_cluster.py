@@ -15,7 +15,6 @@ from callboard.consensus.pysyncobj_engine.core import CoreView
 from callboard.consensus.pysyncobj_engine.engine import PysyncobjEngine
 from callboard.consensus.pysyncobj_engine.options import CoreSettings
 from callboard.testing.links import Links
-from harness.checkers.violation import PropertyViolation
 from harness.simulation.environment.embedded import EmbeddedGroup
 from harness.simulation.environment.tcp import Tcp
 from harness.simulation.goals import DiskGoal
@@ -66,9 +65,6 @@ class EngineCluster(ProcessCluster):
         self.links: CountingLinks = CountingLinks(self.random("links"))
         super().__init__(replica_ids, self.links)
         self.replica_names = self.replica_ids
-        self.violations: list[PropertyViolation] = []
-        self._body: asyncio.Task[Any] | None = None
-        """The task that runs the body of `async with`."""
         self.tcp = Tcp(self.links)
         self.group = EmbeddedGroup(self, self.tcp, **{"settings": SETTINGS, "limits": LIMITS, **options})
 
@@ -97,12 +93,6 @@ class EngineCluster(ProcessCluster):
 
     def record_goal(self, situation: DiskGoal) -> None:
         """See `Owner`."""
-
-    def report_violation(self, name: str, text: str) -> None:
-        """See `Owner`."""
-        self.violations.append(PropertyViolation(name, text))
-        if self._body is not None:
-            self._body.cancel()
 
     def kill_replica(self, name: str) -> None:
         """See `ProcessCluster`."""

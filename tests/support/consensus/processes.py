@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from random import Random
 from typing import Any
 
@@ -20,10 +21,10 @@ from callboard.consensus.interface import (
 )
 from callboard.testing.links import Links
 from callboard.testing.virtual_time import Process, current_process, get_virtual_loop
+from harness.checkers.violation import PropertyViolation
 from tests.support.consensus.conformance import TIMEOUT_MS, Ability, Cluster, capture_outcome
 from tests.support.consensus.state_machine import ListMachine
 
-STEPS = 40
 Outcome = ApplyResult | NotApplied | OutcomeUnknown
 
 
@@ -51,20 +52,47 @@ class ProcessCluster(Cluster):
         self.loop: Any = get_virtual_loop("a cluster of processes")
         self.failures: dict[str, EngineFailed] = {}
         """The error of each engine that failed. A test removes the errors that it expects."""
+        self.on_failed: Callable[[str, EngineFailed], None] = self.failures.__setitem__
+        self.violations: list[PropertyViolation] = []
+        self._body: asyncio.Task[Any] | None = None
+        """The task that a violation interrupts."""
+
+    def report_violation(self, name: str, text: str) -> None:
+        """Record a violation from any task or callback."""
+        self.violations.append(PropertyViolation(name, text))
+        if self._body is not None:
+            self._body.cancel()
+
+    @contextmanager
+    def end_at_violation(self) -> Iterator[None]:
+        """Interrupt the block at the first violation, and raise that."""
+        self._body = asyncio.current_task()
+        try:
+            yield
+        finally:
+            self._body = None
+            if self.violations:
+                raise self.violations[0] from None
+
+    def make_state_machine(self, replica_id: str) -> ListMachine:
+        """Return the state machine for a replica's new process."""
+        return ProcessBoundMachine(process=self.replicas[replica_id])
 
     async def start(self, replica_id: str, *observers: LeadershipObserver) -> Engine:
         """See `Cluster`."""
         process = self.replicas[replica_id] = Process(replica_id)
-        state_machine = self.state_machines[replica_id] = ProcessBoundMachine(process=process)
+        state_machine = self.state_machines[replica_id] = self.make_state_machine(replica_id)
         engine = self.engines[replica_id] = process.call(self.build, replica_id, state_machine)
         for observer in observers:
             engine.observe_leadership(observer)
-        process.start(self._watch(replica_id, engine))
         try:
             await self._run(process, engine.start())
         except EngineStartError:
-            self.kill_replica(replica_id)
+            if process.alive:
+                self.kill_replica(replica_id)
             raise
+        if process.alive:
+            process.start(self._watch(replica_id, engine))
         return engine
 
     async def _run(self, process: Process, work: Coroutine[Any, Any, None]) -> None:
@@ -76,7 +104,7 @@ class ProcessCluster(Cluster):
             working.result()
 
     async def _watch(self, replica_id: str, engine: Engine) -> None:
-        self.failures[replica_id] = await engine.wait_failed()
+        self.on_failed(replica_id, await engine.wait_failed())
 
     def start_replica(self, name: str) -> None:
         """Start a stopped replica in the background."""
@@ -125,11 +153,11 @@ class Walk:
         self.random = random
         self.disturbances: list[Callable[[], None]] = [self._cut, self._kill, self._freeze]
 
-    async def run(self) -> None:
+    async def run(self, steps: int = 40) -> None:
         """Inject a random sequence of faults, then repair the cluster."""
         chosen = self.random.sample(self.disturbances, self.random.randrange(2, len(self.disturbances)))
-        for _ in range(STEPS):
-            self.random.choice([*chosen, self.cluster.links.heal_all, self._start])()
+        for _ in range(steps):
+            self.random.choice([*chosen, self.heal, self._start])()
             await asyncio.sleep(self.random.choice([0.001, 0.01, 0.1, 0.3, 1]))
         await self.repair()
 
@@ -140,6 +168,10 @@ class Walk:
             process.thaw()
         await asyncio.sleep(1)  # replicas that crashed during a write restart automatically
         await self.cluster.start_all()
+
+    def heal(self) -> None:
+        """Heal all links."""
+        self.cluster.links.heal_all()
 
     def pick_replica(self) -> str:
         """Return the id of a random replica."""
