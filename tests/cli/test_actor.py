@@ -18,7 +18,7 @@ import pytest
 from attrs import evolve
 
 from callboard.host import Actor, ActorKey, Commit, MemoryStore, PostgresStore, SqliteStore, method, persistent
-from callboard.host.actor.state import MARK
+from callboard.host.serialization.declaration import MARK
 from callboard.host.serialization.encoding import encode
 from callboard.host.stores.entries import EntryKeys
 from callboard.host.stores.messages import Message, build_row, number_row

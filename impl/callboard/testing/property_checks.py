@@ -23,8 +23,8 @@ import msgspec
 
 from callboard.host.actor.base import Actor
 from callboard.host.actor.definition import ActorType
-from callboard.host.actor.state import Declaration
 from callboard.host.common import pydantic_internals
+from callboard.host.serialization.declaration import Declaration
 from callboard.host.serialization.encoding import format_error, has_pydantic_rules
 from callboard.host.serialization.round_trip import Codec, find_difference
 from callboard.host.serialization.type_checks import CONTAINERS, INPUTS, generate_simple_samples, make_object

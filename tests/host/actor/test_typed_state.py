@@ -28,7 +28,8 @@ from callboard.host import (
     persistent,
 )
 from callboard.host.actor.definition import ActorType
-from callboard.host.actor.state import MARK, Persistent
+from callboard.host.actor.state import Persistent
+from callboard.host.serialization.declaration import MARK
 from callboard.testing import ActorTestCluster
 
 

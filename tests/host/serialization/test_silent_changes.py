@@ -23,7 +23,8 @@ from callboard.host import (
     method,
     persistent,
 )
-from callboard.host.actor.state import MARK, Persistent
+from callboard.host.actor.state import Persistent
+from callboard.host.serialization.declaration import MARK
 from callboard.testing import ActorTestCluster
 from callboard.testing.property_checks import check_releases
 

@@ -8,6 +8,7 @@ pydantic is optional, and is imported only if the application already uses it.
 import sys
 from collections.abc import Mapping
 from functools import cache
+from operator import attrgetter
 from typing import Annotated, Any, Generic, TypeVar
 
 VERSION_MIN = (2, 11)
@@ -65,6 +66,15 @@ def resolve_annotations(model: Any) -> dict[str, Any]:
 def get_extra(value: Any) -> dict[str, Any] | None:
     """Return an object's undeclared fields, or None unless it is a model that keeps them."""
     return getattr(value, "__pydantic_extra__", None)
+
+
+def list_private_attributes(model: Any) -> list[str]:
+    """Return the names of a model's private attributes."""
+    return list(model.__private_attributes__)
+
+
+get_fields_set = attrgetter("__pydantic_fields_set__")
+"""Returns an object's `model_fields_set`, without a call into Python."""
 
 
 def get_validator(model: Any) -> Any:
@@ -201,6 +211,9 @@ def _try_functions() -> dict[str, bool]:
     class Page(pydantic.BaseModel, Generic[_Item], extra="allow"):  # type: ignore[name-defined, misc, call-arg]
         size: int = 0
 
+    class Cached(pydantic.BaseModel):  # type: ignore[name-defined, misc]
+        _total: int = 0
+
     @pydantic.with_config({"strict": True})
     class Plain:
         migrate = pydantic.model_validator(mode="before")(lambda fields: fields)
@@ -223,6 +236,8 @@ def _try_functions() -> dict[str, bool]:
         "get_fields": bool(get_fields(Record)["size"].metadata),
         "resolve_annotations": resolve_annotations(Page) == {"size": int},
         "get_extra": get_extra(get_validator(Page).validate_python({"other": 1})) == {"other": 1},
+        "list_private_attributes": list_private_attributes(Cached) == ["_total"],
+        "get_fields_set": get_fields_set(Page(size=1)) == {"size"},
         "get_generic_origin": get_generic_origin(Page[int]) is Page,
         "get_type_variables": len(get_type_variables(Page)) == 1,
         "is_builtin": is_builtin(Page.__eq__),

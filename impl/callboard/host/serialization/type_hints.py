@@ -94,6 +94,13 @@ def select_member(shape: Shape, kind: Any) -> Shape:
     return next((each for base, each in kinds.items() if is_subclass(kind, base)), kinds.get(Any, shape))
 
 
+def list_members(shape: Shape, kind: Any) -> list[Shape]:
+    """Like `select_member`, but return all candidates: pydantic accepts unions such as `list[int] | list[date]`."""
+    first = select_member(shape, kind)
+    members = [each for part in shape.parts.values() for each in list_members(part, kind)] if first is not shape else []
+    return [first, *(each for each in members if each is not first and is_subclass(each.kind, kind))]
+
+
 def build_shape(annotation: Any, made: dict[Any, Shape] | None = None) -> Shape:
     """Return the shape of an annotation.
 

@@ -1,0 +1,131 @@
+"""Describes and compares those parts of a stored type whose meaning the stored values do not show.
+
+A value names its fields, so a load can detect most changes of a class. It cannot detect that the fields of a tuple or
+the members of an enum have traded places, or that a model which accepts any field has renamed one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from enum import Enum
+from typing import Any, Union
+
+import msgspec
+
+from callboard.host.common import pydantic_internals
+from callboard.host.serialization.encoding import encode
+from callboard.host.serialization.type_hints import Shape, get_attributes, is_subclass
+
+
+class Node(msgspec.Struct, omit_defaults=True):
+    """One class or collection within a stored type. Stores keep this form, so later releases must read it."""
+
+    name: str
+    codes: dict[str, str] = {}
+    """What is stored instead of each name: a field's position, or a member's value."""
+    open_fields: list[str] = []
+    """The fields of a model that keeps undeclared ones, and has no validator that could migrate them."""
+    parts: dict[str, list[int]] = {}
+    """The nodes that can be in each field or item, as indexes into the layout."""
+
+
+Layout = list[Node]
+"""A graph, because types can be recursive. Its first node holds the stored type."""
+
+
+def build_layout(shape: Shape) -> Layout:
+    """Return the layout of an annotation, which is empty if its stored values describe themselves."""
+    shapes = list(_list_alternatives(shape))
+    indexes = {each: index for index, each in enumerate(shapes, start=1)}
+    layout = [Node("", parts={"": list(indexes.values())})] if shapes else []
+    for each in shapes:
+        node = Node(getattr(each.kind, "__name__", ""), _list_codes(each.kind), _list_open_fields(each))
+        for key, part in _name_parts(each):
+            for member in _list_alternatives(part):
+                if member not in indexes:
+                    shapes.append(member)
+                    indexes[member] = len(shapes)
+                node.parts.setdefault(key, []).append(indexes[member])
+        layout.append(node)
+    return layout
+
+
+def _list_alternatives(shape: Shape, outer: tuple[Shape, ...] = ()) -> dict[Shape, None]:
+    """Return the members of a union, or the shape itself, if they contain anything to record."""
+    if shape in outer or not any(_list_codes(each.kind) or _list_open_fields(each) for each in shape.walk()):
+        return {}
+    if shape.kind is not Union and not pydantic_internals.is_root_model(shape.kind):
+        return {shape: None}
+    return {each: None for part in shape.parts.values() for each in _list_alternatives(part, (*outer, shape))}
+
+
+def _name_parts(shape: Shape) -> Iterator[tuple[str, Shape]]:
+    """Yield the parts of a class or collection, each with a name that depends only on how it is stored."""
+    names = get_attributes(shape.kind) or {}
+    is_row = _is_positional(shape.kind) or (shape.kind is tuple and ... not in shape.parts)
+    for position, (key, part) in enumerate(shape.parts.items()):
+        if is_row or shape.has_fields:
+            yield str(position) if is_row else names.get(key, key), part
+        else:
+            yield "keys" if key == 0 and is_subclass(shape.kind, Mapping) else "items", part
+
+
+def _is_positional(kind: Any) -> bool:
+    is_array = is_subclass(kind, msgspec.Struct) and kind.__struct_config__.array_like
+    return is_array or (is_subclass(kind, tuple) and hasattr(kind, "_fields"))
+
+
+def _list_codes(kind: Any) -> dict[str, str]:
+    if is_subclass(kind, Enum):
+        return {name: encode(member.value).hex() for name, member in kind.__members__.items()}
+    names = getattr(kind, "__struct_fields__", getattr(kind, "_fields", ())) if _is_positional(kind) else ()
+    return {name: str(position) for position, name in enumerate(names)}
+
+
+def _list_open_fields(shape: Shape) -> list[str]:
+    is_open = pydantic_internals.is_model(shape.kind) and shape.kind.model_config.get("extra") == "allow"
+    return (
+        sorted(shape.parts) if is_open and not pydantic_internals.reads_raw_fields(shape.kind, shape.metadata) else []
+    )
+
+
+def find_conflict(old: Layout, new: Layout) -> str | None:
+    """Describe how a type with the layout `new` would misread values that were stored with `old`."""
+    pairs = [(0, 0)] if old and new else []
+    seen = set(pairs)
+    for one, other in pairs:
+        before, after = old[one], new[other]
+        if problem := _compare(before, after):
+            return problem
+        for key in filter(after.parts.__contains__, before.parts):
+            for pair in _match(old, before.parts[key], new, after.parts[key]):
+                if pair not in seen:
+                    seen.add(pair)
+                    pairs.append(pair)
+    return None
+
+
+def _compare(old: Node, new: Node) -> str | None:
+    old_names, new_names = ({code: name for name, code in each.codes.items()} for each in (old, new))
+    for name, code in old.codes.items():
+        if new.codes.get(name, code) == code:
+            continue
+        if code in new_names or new.codes[name] in old_names:
+            stored, read = (name, new_names[code]) if code in new_names else (old_names[new.codes[name]], name)
+            return f"{new.name} would read the stored `{stored}` as `{read}`. Restore the former order or values"
+    removed, added = sorted({*old.open_fields} - {*new.open_fields}), sorted({*new.open_fields} - {*old.open_fields})
+    if removed and added:
+        return f"{new.name} replaces `{removed[0]}` by `{added[0]}`, which would start empty. Declare both"
+    return None
+
+
+def _match(old: Layout, before: list[int], new: Layout, after: list[int]) -> list[tuple[int, int]]:
+    """Pair the members of two unions by name. If one member is left in each, it was renamed."""
+    pairs, left, right = [], [], list(after)
+    for one in before:
+        if (other := next((each for each in right if new[each].name == old[one].name), None)) is None:
+            left.append(one)
+        else:
+            right.remove(other)
+            pairs.append((one, other))
+    return [*pairs, (left[0], right[0])] if len(left) == len(right) == 1 else pairs

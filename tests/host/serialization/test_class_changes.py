@@ -1,0 +1,296 @@
+"""A release that would empty or swap stored data is refused, and the releases of correct programs start."""
+
+import asyncio
+from dataclasses import dataclass, make_dataclass
+from enum import Enum
+from typing import Annotated, Any, NamedTuple
+
+import msgspec
+import pydantic
+import pytest
+
+from callboard.host import Actor, HostRefusedError, MemoryStore, StoreError, entries, method, persistent
+from callboard.host.actor import schemas
+from callboard.host.actor.definition import build_actor_types
+from callboard.host.actor.state import Persistent
+from callboard.host.serialization.declaration import MARK
+from callboard.host.serialization.encoding import encode
+from callboard.host.serialization.layouts import build_layout, find_conflict
+from callboard.host.serialization.type_hints import build_shape
+from callboard.testing import ActorTestCluster
+from tests.support.releases import declare, deploy, fill
+
+
+def counter(name, **body):
+    return declare(int, lambda count: count + 1, name=name, body=body)
+
+
+def register(store, *classes):
+    return schemas.register_classes(store, "default", build_actor_types(classes))
+
+
+class Mailbox(Actor):
+    count = persistent(int)
+
+    @method
+    async def post(self) -> None: ...
+
+
+class Totals(NamedTuple):
+    debit: int = 0
+    credit: int = 0
+
+
+class Reordered(NamedTuple):
+    credit: int = 0
+    debit: int = 0
+
+
+@dataclass
+class Balance:
+    cents: int = 0
+
+
+# -- classes
+
+
+async def test_renamed_class_is_refused():
+    store = await fill(counter("Account"))
+    for _ in range(2):  # a restart does not get through
+        with pytest.raises(HostRefusedError, match=r'Ledger is new, and resembles Account.*type_name = "Account"'):
+            await deploy(store, counter("Ledger"))
+    assert await deploy(store, counter("Ledger", type_name="Account")) == "1"
+
+
+async def test_renamed_class_with_other_methods_is_recognized_by_its_fields():
+    store = await fill(declare(Balance, lambda _: Balance(1), name="Account"))
+    assert "resembles Account" in await register(store, type("Ledger", (Actor,), {"money": persistent(Balance)}))
+
+
+async def test_retired_type_second_application_and_rollback_are_accepted():
+    store = await fill(counter("Account"))
+    releases = [
+        [Mailbox],
+        [counter("Twin"), counter("Account")],
+        [counter("Twin")],
+        [counter("Other", type_name="Other")],
+        [counter("Account")],
+    ]
+    assert [await register(store, *classes) for classes in releases] == [None] * 5
+
+
+async def test_anything_may_change_before_an_actor_is_stored():
+    store = MemoryStore()
+    assert await register(store, counter("Account"), declare(Totals)) is None
+    assert await register(store, counter("Ledger"), declare(Reordered)) is None
+
+
+# -- maps
+
+
+def room(*names, key=int):
+    return counter("Room", **{name: entries(name, key, str) for name in names})
+
+
+async def test_renamed_map_or_another_key_type_is_refused():
+    store = await fill(room("history"))
+    assert "replaces its entries 'history' with int keys by entries 'log'" in await register(store, room("log"))
+    assert "by entries 'history' with str keys" in await register(store, room("history", key=str))
+
+
+async def test_maps_are_added_replaced_and_rolled_back():
+    store = await fill(room("a"))
+    for names in ("ab", "b", "a", "b", "", "c"):
+        assert await register(store, room(*names)) is None
+
+
+# -- positions and codes
+
+
+async def test_reordered_tuple_is_refused_until_the_version_rises():
+    store = await fill(declare(list[Totals], lambda _: [Totals(5)]))
+    with pytest.raises(HostRefusedError, match=r"Reordered would read the stored `debit` as `credit`.*`upgrade`"):
+        await deploy(store, declare(list[Reordered]))
+    new = declare(list[Reordered], version=2, upgrade=lambda _, stored: [each[::-1] for each in stored])
+    assert await deploy(store, new) == "[Reordered(credit=0, debit=5)]"
+
+
+async def test_reordered_tuple_in_entries_is_refused():
+    store = await fill(counter("Box", log=entries("log", int, Totals)))
+    assert "version 1 of its entries 'log'" in await register(store, counter("Box", log=entries("log", int, Reordered)))
+
+
+async def test_release_in_between_does_not_hide_a_reordering():
+    store = await fill(declare(list[Totals], lambda _: [Totals(5)]))
+    assert await register(store, declare(list[tuple[int, int]])) is None
+    assert "would read" in await register(store, declare(list[Reordered]))
+
+
+async def test_rollback_to_an_order_that_stored_nothing_is_refused():
+    await register(store := MemoryStore(), declare(Totals))
+    await deploy(store, declare(Reordered, lambda _: Reordered(5)), call="change")
+    assert "would read" in await register(store, declare(Totals))
+    assert await register(store, declare(Reordered)) is None
+
+
+def row(*names):
+    return NamedTuple("Row", [(name, int) for name in names])
+
+
+def array(*names, tag="Row"):
+    return msgspec.defstruct(tag, [(name, int) for name in names], array_like=True, tag=True)
+
+
+def holder(**fields):
+    return make_dataclass("Holder", list(fields.items()))
+
+
+def open_model(*names):
+    return pydantic.create_model("Open", __config__={"extra": "allow"}, **dict.fromkeys(names, (int, 0)))
+
+
+@dataclass
+class Tree:
+    totals: Totals
+    children: list["Tree"]
+
+
+def compare(old, new):
+    return find_conflict(*(build_layout(build_shape(each)) for each in (old, new)))
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        (row("a", "b"), row("c", "a")),
+        (row("a", "b"), row("b", "c")),
+        (array("a", "b"), array("b", "a")),
+        (array("a", "b") | array("x", tag="Other"), array("x", tag="Other") | array("b", "a")),
+        (dict[Totals, int], dict[Reordered, int]),
+        (list[Totals], tuple[Reordered | None, ...]),
+        (list[Totals], pydantic.RootModel[list[Reordered]]),
+        (holder(a=Totals, b=Totals), holder(a=Totals, b=Reordered)),
+        (Tree, holder(totals=Totals, children=list[holder(totals=Reordered)])),
+        (Enum("Step", {"A": 1, "B": 2}), Enum("Step", {"A": 1, "C": 2, "B": 3})),
+        (open_model("count"), open_model("total")),
+    ],
+)
+def test_change_of_meaning_is_found(old, new):
+    assert compare(old, new)
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        (Tree, Tree),
+        (row("a", "b"), row("renamed", "b")),
+        (tuple[row("x", "y"), row("id", "x", "y")], tuple[row("east", "y"), row("id", "east", "y")]),
+        (holder(a=Totals), holder(a=Totals, b=Reordered)),
+        (holder(a=Totals, b=Reordered), holder(b=Reordered, a=Totals)),
+        (Enum("Step", {"A": 1, "B": 2}), Enum("Step", {"B": 2, "RENAMED": 1, "C": 3})),
+        (open_model("count"), open_model("count", "total")),
+    ],
+)
+def test_harmless_change_is_accepted(old, new):
+    assert compare(old, new) is None
+
+
+# -- the record
+
+
+async def test_stored_record_is_stable():
+    store = await fill(declare(Totals, lambda _: Totals(5)))
+    nodes = [{"name": "", "parts": {"": [1]}}, {"name": "Totals", "codes": {"debit": "0", "credit": "1"}}]
+    assert msgspec.json.decode((await store.load_classes("default"))["Box"]) == {
+        "methods": ["change", "show"],
+        "fields": ["credit", "debit"],
+        "maps": [],
+        "maps_ever": [],
+        "layouts": {"version 1 of its state": [nodes]},
+    }
+
+
+async def test_record_keeps_a_limited_number_of_layouts():
+    store = MemoryStore()
+    for number in range(schemas.LAYOUTS_MAX + 1):
+        await register(store, declare(list[row(f"name{number}")]))
+    [layouts] = msgspec.json.decode((await store.load_classes("default"))["Box"])["layouts"].values()
+    assert [each[-1]["codes"] for each in layouts] == [{f"name{n + 1}": "0"} for n in range(schemas.LAYOUTS_MAX)]
+
+
+class SlowStore(MemoryStore):
+    async def save_class(self, *arguments, replaces):
+        await asyncio.sleep(0)
+        return await super().save_class(*arguments, replaces=replaces)
+
+
+async def test_hosts_that_start_together_both_record_their_maps():
+    store = SlowStore()
+    assert await asyncio.gather(register(store, room("a")), register(store, room("b"))) == [None, None]
+    assert len(msgspec.json.decode((await store.load_classes("default"))["Room"])["maps_ever"]) == 2
+
+
+async def test_host_gives_up_if_it_never_gets_its_record_written():
+    class Contended(MemoryStore):
+        async def save_class(self, *_, replaces):
+            return False
+
+    with pytest.raises(StoreError, match="keep changing"):
+        await register(Contended(), Mailbox)
+
+
+async def test_damaged_record_is_named():
+    await (store := MemoryStore()).save_class("default", "Box", b"{", replaces=None)
+    with pytest.raises(StoreError, match="record of actor type Box is damaged"):
+        async with ActorTestCluster([Mailbox], store=store):
+            pass
+
+
+# -- renamed fields behind validators
+
+
+def migrate_count(fields):
+    fields = dict(fields) if isinstance(fields, dict) else fields
+    if "count" in fields:
+        fields["total"] = fields.pop("count")
+    return fields
+
+
+def build_model(migrate):
+    validator = pydantic.model_validator(mode="before")(staticmethod(migrate))
+    return pydantic.create_model("New", __validators__={"migrate": validator}, total=(int, 0), name=(str, ""))
+
+
+def build_dataclass(migrate):
+    kind = make_dataclass("New", [("total", int, 0), ("name", str, "")])
+    return Annotated[kind, pydantic.BeforeValidator(migrate)]
+
+
+def load(kind, plain: Any):
+    declared, stored = Persistent(list[kind], 1, None), MARK + encode((1, [plain]))
+    value = declared.decode(stored)
+    declared.find_unknown_fields(value, stored).check_not_renamed(declared.codec.shape)
+    return value[0].total, value[0].name
+
+
+@pytest.mark.parametrize("build", [build_model, build_dataclass])
+@pytest.mark.parametrize(
+    ("migrate", "stored", "ignored"),
+    [
+        (lambda fields: fields, {"count": 5, "name": "a"}, "count"),
+        (lambda fields: {"total": 0, **fields}, {"count": 5, "name": "a"}, "count"),
+        (migrate_count, {"count": 5, "title": "a"}, "title"),
+    ],
+)
+def test_rename_that_no_validator_handles_is_refused(build, migrate, stored, ignored):
+    with pytest.raises(ValueError, match=rf"has the undeclared \['{ignored}'\]"):
+        load(build(migrate), stored)
+
+
+@pytest.mark.parametrize("build", [build_model, build_dataclass])
+@pytest.mark.parametrize(
+    ("stored", "expected"),
+    [({"count": 5}, (5, "")), ({"count": 0}, (0, "")), ({"count": 5, "name": "a", "newer": 1}, (5, "a"))],
+)
+def test_rename_that_a_validator_handles_is_accepted(build, stored, expected):
+    assert load(build(migrate_count), stored) == expected
