@@ -42,6 +42,11 @@ def test_environment_overrides_config_file(tmp_path: Path) -> None:
     ]
 
 
+@pytest.mark.parametrize("ending", ["\r\n", "\r"])
+def test_line_endings_do_not_matter(tmp_path: Path, ending: str) -> None:
+    assert check(tmp_path, VALID_CONFIG.replace("\n", ending)).output == check(tmp_path, VALID_CONFIG).output
+
+
 def test_certificates_from_sentry_count_as_tls(tmp_path: Path) -> None:
     result = check(tmp_path, 'tls-enabled = true\ntls-ca-file = "ca.pem"\nsentry-address = "sentry:443"')
     assert "*:50005, TLS" in result.stdout
@@ -60,6 +65,7 @@ def test_certificates_from_sentry_count_as_tls(tmp_path: Path) -> None:
         ("port = 8201", "--port and the consensus port are both 8201"),
         ('metrics-port = 8080\nmetrics-listen-address = "0.0.0.0"', "--healthz-port and --metrics-port are both 8080"),
         ("port 1", "r1.toml is not valid TOML"),
+        ("port =\xa01", r"(at line 1, column 7): 'port =\xa01'"),
     ],
 )
 def test_config_errors_name_file_key_and_value(tmp_path: Path, line: str, text: str) -> None:
