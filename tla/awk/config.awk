@@ -11,6 +11,7 @@ function refuse(at, what,    before) {
 function describe(rest) {
     if (index(rest, "\302\240") == 1) return "a no-break space"
     if (rest ~ /^"/) return "a string that does not end on its line, or has an unknown escape"
+    if (rest ~ /^(#|\/\/)/) return "the character " substr(rest, 1, 1) ", but a comment begins with \\*"
     if (rest ~ /^[!-~]/) return "the character " substr(rest, 1, 1)
     return "a character that is not printable ASCII"
 }

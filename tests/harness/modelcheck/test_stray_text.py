@@ -27,6 +27,7 @@ READABLE = {
 }
 UNREADABLE = {
     "semicolon": (START + b";\n" + END, "line 2 has the character ;"),
+    "hash": (START + b" # why\n" + END, "line 2 has the character #, but a comment begins with \\*"),
     "question mark": (START + b"\n\n?" + END, "line 4 has the character ?"),
     "no-break space": (START + "\nINVARIANT\u00a0Zero".encode(), "line 3 has a no-break space"),
     "form feed": (START + b"\n\f" + END, "line 3 has a character that is not printable ASCII"),
