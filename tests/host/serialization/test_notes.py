@@ -1,5 +1,6 @@
 """Shared objects stay shared, and pydantic models keep their set fields."""
 
+import sys
 from collections import defaultdict, deque
 from dataclasses import dataclass, field, make_dataclass, replace
 from functools import cached_property
@@ -14,7 +15,7 @@ from callboard.host import Actor, ActorFailedError, ActorKey, entries, method, p
 from callboard.host.actor.state import Persistent
 from callboard.host.membership import Membership
 from callboard.host.serialization import notes
-from callboard.host.serialization.declaration import MARK, drop_notes, read_notes
+from callboard.host.serialization.declaration import MARK, drop_notes
 from callboard.host.serialization.encoding import encode
 from callboard.testing import ActorTestCluster
 from tests.support.releases import declare, deploy, fill, read_after_move
@@ -444,10 +445,36 @@ async def test_release_that_lacks_a_field_leaves_it_unset_in_state_and_entries()
     assert await deploy(store, release(Message)) == [{"text": "aa"}] * 2
 
 
-def test_notes_grow_with_the_value():
-    def measure(length):
-        players = [Player() for _ in range(length)]
-        stored = Persistent(list[list[Player]], 1, None).encode([players, players[::-1]])
-        return sum(map(len, read_notes(stored).shared))
+@pytest.mark.parametrize(
+    ("kind", "build"),
+    [
+        (list[Seat], list),
+        (tuple[Seat, ...], tuple),
+        (frozenset[Seat], frozenset),
+        (dict[int, Seat], lambda seats: dict(enumerate(seats))),
+    ],
+)
+def test_work_grows_linearly_with_the_links(kind, build):
+    declared = Persistent(list[kind], 1, None)
 
-    assert measure(1000) == 10 * measure(100)
+    def count_bytecodes(length):
+        seats, events = [Seat(number) for number in range(length)], []
+
+        def trace(frame, *_):
+            frame.f_trace_opcodes = True
+            events.append(None)
+            return trace
+
+        former = sys.gettrace()
+        sys.settrace(trace)
+        try:
+            one, other = declared.decode(declared.encode([build(seats), build(seats)]))
+        finally:
+            sys.settrace(former)
+        assert {*map(id, one.values() if kind == dict[int, Seat] else one)} == {
+            *map(id, other.values() if kind == dict[int, Seat] else other)
+        }
+        return len(events)
+
+    count_bytecodes(1)  # fills the caches
+    assert count_bytecodes(80) < 4.2 * count_bytecodes(20)

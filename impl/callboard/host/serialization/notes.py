@@ -152,6 +152,7 @@ class _Linker:
                     if copies[path] is not original:
                         self._places.put(path, original)
                         replaced.append(path)
+        self._places.rebuild()
         return replaced
 
     def _choose_originals(self, copies: dict[Path, Any]) -> dict[Path, Any]:

@@ -12,7 +12,7 @@ A path is a sequence of steps that follows the encoding:
 
 from __future__ import annotations
 
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator
 from enum import Enum
 from functools import cache, lru_cache
@@ -244,6 +244,8 @@ class Places:
     root: Any
     _keys: dict[int, tuple[Any, dict[Any, Any]]] = Factory(dict)
     """A dict or set, and its keys by step. Without this, a lookup would take linear time."""
+    _deferred: dict[int, dict[Path, dict[Step, Any]]] = Factory(lambda: defaultdict(dict))
+    """The new parts of tuples and frozen sets, by depth and path. Each is then rebuilt only once."""
 
     def get(self, path: Path) -> Any:
         """Return the part at a path, or MISSING."""
@@ -253,16 +255,12 @@ class Places:
         return part
 
     def put(self, path: Path, new: Any) -> None:
-        """Replace the part at an existing path. This rebuilds the tuples and frozen sets that lead to it."""
+        """Replace the part at an existing path. In a tuple or frozen set, that waits for `rebuild`."""
         outer, step = self.get(path[:-1]), path[-1]
         if step is not None and pydantic_internals.is_root_model(outer):
             path, outer = (*path[:-1], None, step), outer.root
-        if isinstance(outer, tuple):
-            items = [new if place == step else item for place, item in enumerate(outer)]
-            self._put_rebuilt(path[:-1], getattr(outer, "_make", tuple)(items))
-        elif isinstance(outer, frozenset):
-            members = self._index_keys(outer) | {step: new}
-            self._put_rebuilt(path[:-1], frozenset(members.values()))
+        if isinstance(outer, tuple | frozenset):
+            self._deferred[len(path) - 1].setdefault(path[:-1], {})[step] = new
         elif isinstance(outer, set):
             members = self._index_keys(outer)
             outer.remove(members[step])
@@ -279,11 +277,18 @@ class Places:
         else:
             object.__setattr__(outer, name, new)
 
-    def _put_rebuilt(self, path: Path, new: Any) -> None:
-        if path:
-            self.put(path, new)
-        else:
-            self.root = new
+    def rebuild(self) -> None:
+        """Replace each tuple and frozen set in which `put` has replaced parts."""
+        while self._deferred:
+            for path, parts in self._deferred.pop(max(self._deferred)).items():
+                if isinstance(old := self.get(path), tuple):
+                    new = getattr(old, "_make", tuple)(map(parts.get, range(len(old)), old))
+                else:
+                    new = frozenset((self._index_keys(old) | parts).values())
+                if path:
+                    self.put(path, new)
+                else:
+                    self.root = new
 
     def _get_part(self, outer: Any, step: Any) -> Any:
         if isinstance(outer, (dict, *_SEQUENCES, *_SETS)) and step is None:  # the plain form of a `RootModel`
