@@ -10,6 +10,7 @@
     drains      automatic drains of faulty hosts
     balancing   slot swaps and the balancer
     actors      the actor runtime
+    turns       one writer, its readers, and commits that fail
     messages    durable messages
     entries     ordered maps beside the state
     owned       functions that own keys
@@ -55,6 +56,7 @@ from harness.seeded_bugs import (
     slots,
     stores,
     tables,
+    turns,
     values,
 )
 from harness.seeded_bugs.registry import Bug, Scope, inject_bug
@@ -72,6 +74,7 @@ PARTS = (
     drains,
     balancing,
     actors,
+    turns,
     messages,
     entries,
     owned,
