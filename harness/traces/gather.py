@@ -10,7 +10,19 @@ from attrs import define, field, frozen
 
 from callboard.core.state.versions import Policy
 from harness.modelcheck.traces import Trace, TraceSpec
-from harness.traces import barrier, clients, eventual, exclusive, leases, membership, raft, runs, specs
+from harness.traces import (
+    barrier,
+    clients,
+    eventual,
+    exclusive,
+    leases,
+    membership,
+    raft,
+    runs,
+    specs,
+    turn_runs,
+    turns,
+)
 from harness.traces.simulation import Recording
 from harness.traces.tracelines import NotProjectableError, Record
 
@@ -102,6 +114,7 @@ SUBJECTS: dict[str, Subject] = {
         specs.BARRIER, runs.record_barrier, lambda records: [partial(barrier.project, records)]
     ),
     "RaftMembership": Subject(specs.RAFT, runs.record_raft, lambda records: [partial(raft.project, records)]),
+    "OverlappingTurns": Subject(specs.TURNS, turn_runs.record_turns, lambda records: [partial(turns.project, records)]),
 }
 PROCESS_SPECS = ("ExclusiveHandoff",)
 """Specifications that real processes can be checked against. The others need the simulator's clocks or workloads."""

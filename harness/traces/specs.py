@@ -170,3 +170,18 @@ RAFT = TraceSpec(
     ),
     data=lambda traces: {"ReadNames": max((trace.constants["reads"] for trace in traces), key=len)},
 )
+
+
+TURNS = TraceSpec(
+    path=HERE / "TraceOverlappingTurns.tla",
+    directory=SPECIFICATIONS / "stores",
+    constants=lambda _: (
+        "Turns = {}",
+        *(f"{name} <- Trace{name}" for name in ("State", "Entries", "Reminders", "Messages", "Symmetry")),
+    ),
+    invariants=(
+        *("TurnsAreAtomic", "ReadersSeeSavepoints", "FailedTurnsLeaveNothing", "RefusedTurnsLeaveNothing"),
+        *("SeenIsStored", "EntriesFollowState", "DeletionIsFinal", "RemindersApplyOnce", "MessagesApplyOnce"),
+    ),
+    data=lambda traces: {"LastChange": max(trace.constants["changes"] for trace in traces)},
+)

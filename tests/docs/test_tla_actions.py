@@ -27,12 +27,7 @@ ACTIONS = {
 }
 ACTIONS |= {  # modules without trace validation
     path: [name for name, each in parse_module((ROOT / path).read_text()).definitions.items() if each.actors]
-    for path in (
-        "tla/handoff/RetainedActors.tla",
-        "tla/handoff/MoveRule.tla",
-        "tla/stores/OverlappingTurns.tla",
-        "tla/stores/DurableMessages.tla",
-    )
+    for path in ("tla/handoff/RetainedActors.tla", "tla/handoff/MoveRule.tla", "tla/stores/DurableMessages.tla")
 }
 
 

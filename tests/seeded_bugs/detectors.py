@@ -45,6 +45,7 @@ TRACED = {
     "handoff": ("ExclusiveHandoff", "Leases"),
     "engine": ("RaftMembership",),
     "tables": ("EventualDissemination",),
+    "turns": ("OverlappingTurns",),
 }
 """For each component, the specifications whose trace validation can detect its bugs."""
 LIVENESS = {"EventuallyServed", "Convergence"}
@@ -259,6 +260,7 @@ REQUIRED_DETECTORS = {
         "leader_commits_alone",
         "success_is_reported_early",
         "ranges_are_lost",
+        *(name for name, bug in BUGS.items() if bug.part == "turns"),
     ),
 }
 """The bugs that each detector is known to find. A miss means that the detector has regressed."""

@@ -18,9 +18,11 @@ from tests.support.claims import catching
         catching("leader_commits_alone"),
         catching("lease_from_receipt"),
         catching("ranges_are_lost"),
+        catching("readers_see_unsaved_changes"),
+        catching("late_commits_are_not_shut_out"),
     ],
 )
 @pytest.mark.slow
 def test_traces_find_a_seeded_bug_in_few_runs(name: str) -> None:
-    """Checking simulator traces against the TLA+ specifications must detect one seeded bug for each specification."""
+    """Checking simulator traces against the TLA+ specifications must detect a seeded bug for each specification."""
     assert traces(BUGS[name], Limits()).found
