@@ -81,6 +81,7 @@ def plan_parts(size: str, jobs: int) -> list[Part]:
     ]
     bugs = sized(f"tests.seeded_bugs --jobs {jobs}", "--quick high_water_mark_is_lost", "--quick", "")
     machines = sized(f"harness.deployments.network --jobs {jobs}", "tutorial")
+    outage = sized("harness.benchmarks.outage", "--fault crash --actors 10 --subscribers 4 --rate 20")
     sidecars = sized("harness.benchmarks.sidecars", "--sidecars 4 --types 1 --runs 1")
     benchmarks = [
         sized("harness.benchmarks.durable", "-w cold --runs 1 --seconds 0.1", "", "--seconds 3"),
@@ -113,6 +114,7 @@ def plan_parts(size: str, jobs: int) -> list[Part]:
         Part(
             "rehearsal", "upgrades, lost disks and restores under load", 7, ["harness.deployments.runbooks.rehearsal"]
         ),
+        Part("outage", "a store outage under load, with subscribers", 2, [outage]),
         Part("machines", "network faults on several machines", 11, [machines]),
         Part("compatibility", "other versions, and monitoring agents", 60, compatibility),
         Part("benchmarks", "throughput, latency and recovery times", 35, benchmarks),

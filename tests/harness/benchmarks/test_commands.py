@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 from rich.progress import Progress
 
+from callboard.host import BusyError, OutcomeUnknownError
 from callboard.testing import ActorTestCluster
 from harness.benchmarks import calls, engines, hosts, slots
 from harness.benchmarks.overload import measure as overload
@@ -110,3 +111,30 @@ async def test_engine_benchmark_runs(tmp_path: Path) -> None:
     result = await engines.measure(tmp_path, "memory", failovers=1, seconds=0.2)
     assert all(rate > 0 for rate, _, _ in result.loads.values())
     assert engines.render_table({"memory": result}).row_count == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("stored", "problem"),
+    [
+        ([0], None),
+        ([0, 1], None),
+        ([], "write 0 is stored 0 times"),
+        ([0, 1, 1], "write 1 is stored 2 times"),
+        ([0, 2], "write 2 is stored 1 times"),
+    ],
+)
+def test_outage_scenario_notices_a_wrong_write(stored: list[int], problem: str | None) -> None:
+    from harness.benchmarks import outage
+
+    writes = [outage.Write("a", 0, 1, error) for error in (None, OutcomeUnknownError("lost"), BusyError("full"))]
+    found = next(outage.find_wrong_writes(writes, [], {"a": stored}), None)
+    assert (found and found.partition(",")[0]) == problem
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("last", "seen"), [([], set()), ([0], {0, 1})])
+def test_outage_scenario_notices_a_misled_subscriber(last: list[int], seen: set[int]) -> None:
+    from harness.benchmarks import outage
+
+    assert list(outage.find_wrong_writes([], [outage.Subscriber("a", last, seen)], {"a": [0]}))
