@@ -18,6 +18,9 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from callboard.cli.main import main
 from callboard.cli.types import Addresses
+from callboard.core.state.slot_records import HostNamespace, HostRecord, StoreOwnership
+from callboard.core.state.store_owners import find_changed_store_problem
+from callboard.core.state.versions import Policy, Version
 from callboard.host import (
     Actor,
     ActorFailedError,
@@ -29,6 +32,7 @@ from callboard.host import (
     method,
     persistent,
 )
+from callboard.host.stores.base import ActorKey, find_fence_error
 from callboard.server.settings import HostServiceSettings
 from harness.cluster.processes import REPOSITORY
 from tests.support.doctor import run
@@ -180,6 +184,16 @@ async def test_awkward_names_in_a_cluster_stay_text(seed, tmp_path, monkeypatch,
             await check(*(await asyncio.to_thread(split_like_a_shell, command))[1:])
         assert list(replica.state.host_namespaces) == [namespace]
         assert "cordoned or draining" not in await check("handoff")
+
+
+def test_hints_to_take_a_store_quote_the_namespace():
+    name = "a;b"
+    namespace = HostNamespace(Policy.EXCLUSIVE, Version(), 4, restored_store_id="sqlite-1")
+    host = HostRecord("h", "h:1", ("Trial",), process="p", store_id="sqlite-2", store_floor=StoreOwnership("", 0))
+    command = "callboard namespace take-store 'a;b'"
+    assert command in str(find_fence_error(ActorKey(name, "Trial", "1"), 1, 0, min_fence=1 << 32))
+    assert command in find_changed_store_problem(name, namespace, host, quoted=True)
+    assert find_changed_store_problem(name, namespace, host).endswith("take-store a;b"), "the text of `apply` is fixed"
 
 
 def test_commands_print_only_through_the_functions_that_escape():

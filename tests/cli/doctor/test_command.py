@@ -172,6 +172,7 @@ async def test_doctor_reports_three_faults_on_one_replica(tmp_path: Path) -> Non
 @pytest.mark.slow
 async def test_doctor_reports_deleted_data_directory(tmp_path: Path) -> None:
     async with Cluster(1, directory=tmp_path) as cluster:
+        await wait_for_findings(cluster.addresses, 0)  # a new group first writes its feature level
         shutil.rmtree(cluster.servers[0].data_dir)
         await wait_for_findings(
             cluster.addresses, 1, r"will lose its data when it exits, .*/journal\. -> .* callboard backup FILE"
