@@ -67,6 +67,13 @@ async def test_renamed_class_with_other_methods_is_recognized_by_its_fields():
     assert "resembles Account" in await register(store, type("Ledger", (Actor,), {"money": persistent(Balance)}))
 
 
+@pytest.mark.parametrize("kind", [Balance, list[str]])
+async def test_class_with_the_same_methods_is_another_type_unless_it_could_read_the_state(kind):
+    store = await fill(counter("Counter"))
+    assert "resembles Counter" in await register(store, declare(kind, version=2, upgrade=lambda *_: kind()))
+    assert await register(store, declare(kind)) is None
+
+
 async def test_retired_type_second_application_and_rollback_are_accepted():
     store = await fill(counter("Account"))
     releases = [
@@ -203,6 +210,7 @@ async def test_stored_record_is_stable():
     nodes = [{"name": "", "parts": {"": [1]}}, {"name": "Totals", "codes": {"debit": "0", "credit": "1"}}]
     assert msgspec.json.decode((await store.load_classes("default"))["Box"]) == {
         "methods": ["change", "show"],
+        "state": "",
         "fields": ["credit", "debit"],
         "maps": [],
         "maps_ever": [],
