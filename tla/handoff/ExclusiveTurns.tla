@@ -78,7 +78,7 @@ EndTurn(i, s) ==
 \* A write's fencing token must be at least the highest that the store accepted for the slot.
 Acceptable(w) == w.fence >= stored[w.slot]
 
-\* @code: impl/callboard/host/stores/base.py::find_fence_error
+\* @code: impl/callboard/host/stores/fencing.py::find_fence_error
 \* @check: tla/check MCExclusiveTurns
 \* @actor: store
 StoreAccepts ==
@@ -88,7 +88,7 @@ StoreAccepts ==
            /\ writes' = writes \ {w}
     /\ UNCHANGED <<vars, turn>>
 
-\* @code: impl/callboard/host/stores/base.py::find_fence_error
+\* @code: impl/callboard/host/stores/fencing.py::find_fence_error
 \* @check: tla/check MCExclusiveTurns
 \* @actor: store
 StoreRejects ==

@@ -12,7 +12,7 @@
 (* overlapping turns, reminders, deletion, group commit (the store checks    *)
 (* each commit of a batch separately) and generations (StoreOwners).         *)
 (*                                                                           *)
-(* In the code: host/runtime/transactions/, host/stores/base.py.             *)
+(* In the code: host/runtime/transactions/, host/stores/fencing.py.          *)
 EXTENDS Naturals
 
 CONSTANTS

@@ -7,7 +7,8 @@ from collections.abc import Iterable
 from attrs import evolve
 
 from callboard.host import ActorKey, Commit, PostgresStore, Reminder, SqliteStore, StateStore
-from callboard.host.stores.base import ReminderChange, list_actor_reminders
+from callboard.host.stores.base import ReminderChange
+from callboard.host.stores.scan import list_actor_reminders
 
 WRITES = ("delete", "save", "remind")
 

@@ -33,7 +33,8 @@ from callboard.core.state.store_owners import FAILOVER, find_ownership
 from callboard.core.state.versions import Policy
 from callboard.host import Commit
 from callboard.host.common.errors import StaleFenceError, StoreTakenError
-from callboard.host.stores.base import ActorKey, MemoryStore
+from callboard.host.stores.base import ActorKey
+from callboard.host.stores.memory import MemoryStore
 from harness.checkers.violation import PropertyViolation
 from spec.model.stores import Cluster, Store, StoreHasOneCluster
 from tests.support.models import SideBySide, agree

@@ -31,7 +31,8 @@ from callboard.host import (
     StoreError,
     StoreOwnership,
 )
-from callboard.host.stores.base import ActorQuery, Reminder, ReminderChange, list_actor_reminders
+from callboard.host.stores.base import ActorQuery, Reminder, ReminderChange
+from callboard.host.stores.scan import list_actor_reminders
 from harness.cluster.postgres import PostgresServer
 from harness.seeded_bugs import BUGS, inject_bug
 from tests.support.machines import assert_finds

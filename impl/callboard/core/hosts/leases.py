@@ -16,7 +16,7 @@ predecessor cannot renew a lease beyond that: it replies only after a quorum has
 
 A paused host runs no timers. So before each store access and each reply, a host compares its clock with the deadline
 (`HostProtocol.passes_lease_check`). One gap remains: it can pause after that check and before its write arrives. No
-lease can prevent this. The store closes the gap with fencing tokens (host/stores/base.py).
+lease can prevent this. The store closes the gap with fencing tokens (host/stores/fencing.py).
 
 Times are milliseconds on the local monotonic clock. The functions after `compute_deadlines` derive intervals and
 timeouts from the lease. They affect how soon the cluster recovers, but not its safety.

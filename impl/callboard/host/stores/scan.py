@@ -1,11 +1,14 @@
-"""Reads the stored states of one actor type, from any `StateStore`."""
+"""Pages through the states of an actor type, or the reminders of an actor, in any `StateStore`."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
 
-from callboard.host.stores.base import ActorKey, ActorQuery, StateStore, Stored
+from attrs import evolve
+
+from callboard.host.stores.base import ActorKey, ActorQuery, Reminder, ReminderQuery, StateStore, Stored
+from callboard.host.stores.checks import check_key
 
 PAGE_SIZE = 32
 """How many states a scan loads together, and so holds in memory."""
@@ -36,3 +39,19 @@ async def scan_states(
             if stored.value is not None:  # otherwise it was deleted since the listing
                 yield actor_id, stored
         after = ids[-1]
+
+
+async def list_actor_reminders(
+    store: StateStore, key: ActorKey, *, with_messages: bool = False
+) -> tuple[Reminder, ...]:
+    """Return all of an actor's reminders. Raises StoreError."""
+    check_key(key)
+    found: list[Reminder] = []
+    after = (key.position, key.actor_id, "")
+    query = ReminderQuery(key.namespace, key.actor_type, key.position, 1, after=after, with_messages=with_messages)
+    while True:
+        page = await store.list_reminders(query)
+        found += [reminder for reminder in page if reminder.key == key]
+        if len(page) < query.limit or page[-1].key != key:
+            return tuple(found)
+        query = evolve(query, after=page[-1].place)

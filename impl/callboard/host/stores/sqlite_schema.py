@@ -6,7 +6,8 @@ import sqlite3
 
 from callboard.core.state.slot_records import UNFENCED
 from callboard.host.common.logs import get_logger
-from callboard.host.stores.base import TOKEN_REQUIRED, generate_store_id
+from callboard.host.stores.base import generate_store_id
+from callboard.host.stores.fencing import TOKEN_REQUIRED
 
 log = get_logger(__name__)
 
