@@ -10,7 +10,7 @@ from attrs import evolve
 
 from callboard.host import Commit
 from callboard.host.actor.scope import Scope as TurnScope
-from callboard.host.runtime.transactions import transaction
+from callboard.host.runtime.transactions import writers
 from callboard.host.runtime.transactions.committer import Committer
 from callboard.host.runtime.transactions.readers import Readers
 from callboard.host.runtime.transactions.transaction import Transaction
@@ -27,7 +27,7 @@ def readers_see_unsaved_changes(patched: pytest.MonkeyPatch) -> None:
 
     def use_state(self: Transaction, scope: TurnScope | None, assigns: bool) -> Any:
         value = original(self, scope, assigns)
-        return value if self._attribute is None or not self._methods else self._attribute.value
+        return value if self._attribute is None or not self._writers.methods else self._attribute.value
 
     patched.setattr(Transaction, "_use_state", use_state)
 
@@ -47,14 +47,14 @@ def readers_reply_before_the_commit(patched: pytest.MonkeyPatch) -> None:
 @bug("FailedTurnsLeaveNothing", needs=Scope.CLUSTER)
 def failed_methods_keep_their_changes(patched: pytest.MonkeyPatch) -> None:
     """The next method stores the state that a failed one has left."""
-    patched.setattr(Transaction, "_roll_back", lambda _: None)
+    patched.setattr(writers.Writers, "_roll_back", lambda _: None)
     patched.setattr(Transaction, "verify", lambda _: None)
 
 
 @bug("SeenIsStored", needs=Scope.CLUSTER, origin="callboard 1.1.1: writes through an index were acknowledged and lost")
 def undone_objects_stay_in_use(patched: pytest.MonkeyPatch) -> None:
     """An activation continues although an attribute refers to a state that a rollback has replaced."""
-    patched.setattr(transaction, "is_held", lambda *_: False)
+    patched.setattr(writers, "is_held", lambda *_: False)
 
 
 @bug("TurnsAreAtomic", needs=Scope.CLUSTER)
