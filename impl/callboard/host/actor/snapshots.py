@@ -24,10 +24,11 @@ class Snapshot:
     """How many subscriptions have shared it."""
     is_checked: bool = field(init=False, default=True)
     """Nobody has used it since `is_intact` encoded it."""
-    _is_spoiled: bool = field(init=False, default=False)
+    is_spoiled: bool = field(init=False, default=False)
+    """`is_intact` has found a change."""
 
     def is_intact(self) -> bool:
         """Return whether no check has found a change."""
-        if not (self.is_checked or self._is_spoiled):
-            self.is_checked, self._is_spoiled = True, not self._is_unchanged(self.value)
-        return not self._is_spoiled
+        if not (self.is_checked or self.is_spoiled):
+            self.is_checked, self.is_spoiled = True, not self._is_unchanged(self.value)
+        return not self.is_spoiled

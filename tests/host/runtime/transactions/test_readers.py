@@ -338,6 +338,32 @@ async def test_write_through_an_index_of_a_readers_copy_is_not_acknowledged(wher
         assert await bank.read() == (99, 0)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("where", ["beside", "stream"])
+async def test_write_through_a_global_cache_of_a_readers_copy_is_not_acknowledged(where: str) -> None:
+    cache = list[Accounts]()
+    async with ActorTestCluster([Bank]) as cluster:
+        bank = cluster.client.actor(Bank, "a")
+        await run(bank, where, lambda actor: cache.append(actor.accounts))
+        for _ in range(6):  # each makes a newer snapshot
+            await bank.transfer()
+            await bank.peek()
+        with pytest.raises(ActorFailedError, match="in an attribute or a cache"):
+            await run(bank, "write", lambda _: withdraw(cache[0]))
+
+
+async def test_writer_is_not_blamed_for_the_change_of_a_reader_that_has_failed() -> None:
+    def change_and_fail(actor: Bank) -> None:
+        withdraw(accounts := actor.accounts)
+        raise ValueError(accounts.checking)  # the captured log keeps this frame
+
+    async with ActorTestCluster([Bank]) as cluster:
+        bank = cluster.client.actor(Bank, "a")
+        with pytest.raises(ActorFailedError, match="99"):
+            await run(bank, "beside", change_and_fail)
+        assert await bank.read() == (100, 0)
+
+
 async def test_index_of_a_readers_copy_does_not_go_stale(caplog: pytest.LogCaptureFixture) -> None:
     seen = []
     async with ActorTestCluster([LazyBank]) as cluster:
