@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from attrs import evolve
 
-from callboard.cli.doctor.etcd_rules import check_etcd_lease, check_etcd_versions
+from callboard.cli.doctor.etcd_rules import check_etcd_lease, list_etcd_risks
 from callboard.cli.doctor.reports import DiagnosticReport, ReplicaReport
 from callboard.consensus.etcd_engine.settings import EtcdSettings
 from callboard.protos.generated import admin_pb2
@@ -20,7 +20,7 @@ def report(namespaces=(), **health):
 
 @pytest.mark.parametrize("version", ["", "3.4.42", "3.5.28", "3.5.100", "3.6.9", "3.7.0-rc.0", "4.0.0", "other"])
 def test_sound_and_unknown_versions_are_not_reported(version):
-    assert not list(check_etcd_versions(report(etcd_version=version)))
+    assert not list(list_etcd_risks(report(etcd_version=version)))
 
 
 @pytest.mark.parametrize(
@@ -35,8 +35,8 @@ def test_sound_and_unknown_versions_are_not_reported(version):
     ],
 )
 def test_versions_with_known_defects_are_reported(version, corrupts, fixed):
-    (finding,) = check_etcd_versions(report(etcd_version=version))
-    assert ("stale" in finding.what, "corrupt" in finding.what, fixed in finding.remedy) == (True, corrupts, True)
+    (risk,) = list_etcd_risks(report(etcd_version=version))
+    assert ("stale" in risk, "corrupt" in risk, fixed in risk) == (True, corrupts, True)
 
 
 @pytest.mark.parametrize(("raised_ms", "lease_ms", "count"), [(0, 1000, 0), (8000, 6000, 1), (8000, 24_000, 0)])
@@ -55,4 +55,4 @@ async def test_doctor_sees_the_version_and_the_neighbors_of_a_real_etcd(etcd1, t
         output = " ".join((await callboard(replica, "doctor")).stdout.split())
     version = etcd1.call_gateway("/v3/maintenance/status", {})["version"]
     assert "another application has keys there, such as '/app/setting'" in output
-    assert all(each.what in output for each in check_etcd_versions(report(etcd_version=version)))
+    assert all(each in output for each in list_etcd_risks(report(etcd_version=version)))

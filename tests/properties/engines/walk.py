@@ -24,6 +24,8 @@ class LogWalk(Walk):
         self.history = History(self.report, **sizes)
         cluster.make_state_machine = partial(CheckedMachine, self.history)
         self.disturbances += [self._restart, self._stop, self._change_eligibility, self._freeze_leader]
+        self.quiet_until_s = 0
+        """Clients send nothing before this time."""
         self._heals = 0
         self._requests = {}
         """The process of each unfinished request."""
@@ -95,6 +97,8 @@ class LogWalk(Walk):
             pause_s, writes = random.choice([0.02, 0.05, 0.05, 0.3]), random.choice([0, 0.3, 0.7, 0.7, 1])
             for _ in range(random.choice([3, 10, 30])):
                 await asyncio.sleep(random.expovariate(1 / pause_s))
+                if loop.time() < self.quiet_until_s:
+                    continue
                 if random.random() >= writes:
                     self._send(random.choice([self.pick_leader, self.pick_replica])(), self._read)
                     continue

@@ -14,8 +14,8 @@ FIXED_IN = {"3.4": (38, 42), "3.5": (23, 28), "3.6": (5, 9)}
 """The first patch releases without known corruption and without known stale reads, according to etcd's changelog."""
 
 
-def check_etcd_versions(found: DiagnosticReport) -> Iterator[Finding]:
-    """Report versions of etcd that can corrupt their data or serve stale reads."""
+def list_etcd_risks(found: DiagnosticReport) -> Iterator[str]:
+    """Describe the versions of etcd in use that can corrupt their data or serve stale reads."""
     for version in sorted({reply.health.etcd_version for reply in found.replies.values()}):
         parts = re.match(r"(\d+\.\d+)\.(\d{1,9})", version)
         if parts is None or parts[1] not in FIXED_IN:
@@ -23,10 +23,8 @@ def check_etcd_versions(found: DiagnosticReport) -> Iterator[Finding]:
         patch, (corruption, stale_reads) = int(parts[2]), FIXED_IN[parts[1]]
         if patch < stale_reads:
             corrupts = "corrupt its data, and " if patch < corruption else ""
-            yield Finding(
-                f"etcd {parts[0]} can {corrupts}serve a stale read after a pause.",
-                f"Upgrade all its members to {parts[1]}.{stale_reads} or later.",
-            )
+            remedy = f"upgrade all its members to {parts[1]}.{stale_reads} or later"
+            yield f"etcd {parts[0]} can {corrupts}serve a stale read after a pause: {remedy}"
 
 
 def check_etcd_lease(found: DiagnosticReport) -> Iterator[Finding]:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 
+from callboard.cli.doctor.etcd_rules import list_etcd_risks
 from callboard.cli.doctor.reports import DiagnosticReport
 from callboard.cli.printing import format_names
 
@@ -14,9 +15,10 @@ RISKS_MAX = 10
 
 
 def list_risks(found: DiagnosticReport) -> list[str]:
-    """Return each risk that hosts report about their state store, with the names of those hosts."""
+    """Return the risks of etcd, and each risk that hosts report about their state store, with their names."""
     reporters: dict[str, list[str]] = defaultdict(list)
     for host in found.hosts:
         for risk in host.health.store_risks if host.health is not None else ():
             reporters[risk].append(host.full_name)
-    return [f"the state store of {format_names(names)}: {risk}" for risk, names in reporters.items()][:RISKS_MAX]
+    of_stores = [f"the state store of {format_names(names)}: {risk}" for risk, names in reporters.items()]
+    return [*list_etcd_risks(found), *of_stores][:RISKS_MAX]
