@@ -304,6 +304,18 @@ async def test_no_statement_needs_sqlite_3_35(store: SqliteStore, monkeypatch: p
     assert [each for each in statements if re.search(r"RETURNING|ON CONFLICT DO UPDATE|DROP COLUMN", each)] == []
 
 
+async def test_trigger_of_1_x_is_rewritten_for_sqlite_3_34(store: SqliteStore, monkeypatch: pytest.MonkeyPatch) -> None:
+    await store.open()
+    await store.close()
+    database, select = Database(store.path), "SELECT sql FROM sqlite_master WHERE name = 'callboard_fence_checked'"
+    parsable = await database.run(select)
+    as_in_1_x = "UPDATE sqlite_master SET sql = replace(sql, 'CONFLICT (namespace, type, id)', 'CONFLICT')"
+    assert await database.run("PRAGMA writable_schema = ON", as_in_1_x, select) != parsable
+    monkeypatch.setattr(sqlite3, "sqlite_version_info", (3, 34, 1))
+    await store.open()
+    assert await database.run(store.fence_check(make_context(7)), select) == parsable
+
+
 async def test_older_sqlite_is_refused(store: SqliteStore, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sqlite3, "sqlite_version_info", (3, 26, 0))
     assert "callboard needs 3.34 or newer" in await get_open_error(store)

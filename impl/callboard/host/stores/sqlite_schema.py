@@ -91,6 +91,16 @@ def read_format(connection: sqlite3.Connection) -> int:
     return int(connection.execute("SELECT coalesce(max(format), 0) FROM callboard_store").fetchone()[0])
 
 
+def rewrite_unparsable_trigger(connection: sqlite3.Connection) -> None:
+    """Let SQLite 3.34 read a file of 1.x, in which it cannot parse a trigger, and so would run no statement."""
+    found = "name = 'callboard_fence_checked' AND instr(sql, 'ON CONFLICT DO')"
+    connection.execute("PRAGMA writable_schema = ON")  # also ignores what cannot be parsed
+    if connection.execute(f"SELECT 1 FROM sqlite_master WHERE {found}").fetchall():  # noqa: S608
+        with_target = "replace(sql, 'ON CONFLICT DO', 'ON CONFLICT (namespace, type, id) DO')"
+        connection.execute(f"UPDATE sqlite_master SET sql = {with_target} WHERE {found}")  # noqa: S608
+    connection.execute("PRAGMA writable_schema = OFF")
+
+
 def migrate(connection: sqlite3.Connection) -> str:
     """Bring a new or existing file up to this release, and return the store's id. Older hosts can keep running."""
     if connection.execute(_LACKS_SCHEMA).fetchone()[0]:
