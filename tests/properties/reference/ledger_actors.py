@@ -170,10 +170,21 @@ class RawBookkeeper(Actor):
 
     async def yield_each_step(self, script: int, *, is_writer: bool) -> AsyncGenerator[list[str], None]:
         with self.running(script, is_writer=is_writer) as run:
-            for step in self.scripts.steps[script]:
-                await self.apply(run, step)
+            for number, step in enumerate(self.scripts.steps[script]):
+                # The host notices a subscription's write through a reference only before its first `await` or result.
+                is_unwatched = number > 0 and not is_writer and step == "write through reference"
+                await self.apply(run, "write" if is_unwatched else step)
                 self.audit.save(run)
                 yield list(run.made)
+
+    @method
+    async def start_timer(self, script: int) -> list[str]:
+        async def fire() -> None:
+            with self.running() as run:
+                await self.apply_all(run, self.scripts.steps[script])
+
+        self.context.start_timer(str(script), fire, due_ms=10)
+        return []
 
     @method
     async def receive(self, name: str) -> None:
@@ -215,6 +226,7 @@ class RawBookkeeper(Actor):
 
     @method(interleave=True)
     async def stream(self, script: int) -> AsyncGenerator[list[str], None]:
+        self.audit.may_fail = True  # if it writes, the subscriptions that share its copy fail too
         async with aclosing(self.yield_each_step(script, is_writer=False)) as results:
             async for made in results:
                 yield made
@@ -235,17 +247,22 @@ class RawBookkeeper(Actor):
 
     @method
     async def start_task(self, script: int) -> list[str]:
-        async def work() -> None:
+        async def work(argument: list[str] | None) -> None:
             await asyncio.sleep(0.01)
             with self.running(is_writer=False) as run:
+                run.variable = argument
                 for step in self.scripts.steps[script]:
                     if isinstance(step, Remind):  # no turn would commit it, so it is stored before `remind` returns
                         await self.remind_from_task(step)
                     elif not isinstance(step, Send):
                         await self.apply(run, step)
 
-        self.context.start_task(work())
+        self.context.start_task(work(self.lend()))
         return []
+
+    def lend(self) -> list[str] | None:
+        """Return the writer's own state, if the plan keeps references."""
+        return None
 
     async def remind_from_task(self, step: Remind) -> None:
         run = Method(is_writer=False, saves_each_change=True)
@@ -265,10 +282,14 @@ class RawBookkeeper(Actor):
 
 
 class Bookkeeper(RawBookkeeper):
+    type_name = "Bookkeeper"  # the examples share a store, where these classes would look like renamed ones
     changes = persistent(list[str])
     notes = entries("notes", str, int)
 
     async def on_activate(self) -> None:
+        self.keep_reference()
+
+    def keep_reference(self) -> None:
         self.find_kept: Callable[[], list[str]] = lambda: self.changes
         match self.audit.plan.reference:
             case "attribute":
@@ -302,7 +323,13 @@ class Bookkeeper(RawBookkeeper):
     def use_attribute(self, run: Method, step: Step) -> None:
         if step == "look":
             self.look(run)
-            return
+        elif step == "keep reference":
+            self.audit.may_fail |= bool(self.audit.plan.reference)
+            self.keep_reference()
+        else:
+            self.write(run, step)
+
+    def write(self, run: Method, step: Step) -> None:
         change = self.audit.add(run, f"change {next(NUMBERS)}")
         if step == "write through reference":
             self.find_kept().append(change)
@@ -311,6 +338,9 @@ class Bookkeeper(RawBookkeeper):
             run.variable.append(change)
         else:
             self.changes.append(change)
+
+    def lend(self) -> list[str] | None:
+        return self.changes if self.audit.plan.reference else None
 
     async def save(self, run: Method) -> None:
         self.audit.save(run)
@@ -333,6 +363,7 @@ class Bookkeeper(RawBookkeeper):
 
 
 class BatchedBookkeeper(Bookkeeper):
+    type_name = "BatchedBookkeeper"
     reentrant = False
     batch_turns = True
 
@@ -348,6 +379,7 @@ class BatchedBookkeeper(Bookkeeper):
 
 
 class HookedBookkeeper(Bookkeeper):
+    type_name = "HookedBookkeeper"
     made_on_activate: Sequence[str] = ()
 
     async def on_activate(self) -> None:

@@ -16,7 +16,7 @@ FAULTS_MAX = {"completion": 2, "deletion": 2, "reminder": 2, "other": 2}
 """How many commits of each kind can fail. One list for all would rarely hit the rare kinds."""
 OTHER_FAULTS = ("response lost", "request lost", "late 1", "late 3", *["none"] * 20)
 REFERENCES = ("attribute", "container", "closure", "outside")
-"""Where `on_activate` can keep a reference to the state."""
+"""Where `on_activate` and the step "keep reference" can keep a reference to the state."""
 
 
 @frozen
@@ -113,6 +113,7 @@ def draw_watched_plan(random: Random) -> Plan:
     kind = random.choice(["raw", "typed", "typed", "typed", "batched"])
     handler = Handler([], "nothing", 0, "return")
     steps: list[Step] = ["write", "write", "write through variable", "write through reference", "look", 10]
+    steps += ["keep reference"] * (random.random() < 0.3)
     steps += ["cancel a", Remind("b", 100, handler), *(draw_send(random, handler, 0.6) for _ in range(2))]
     steps = random.sample(steps, random.choice([2, 4, len(steps)]))  # with few kinds, a commit often holds just one
     ends: list[list[Step]] = [
@@ -140,6 +141,7 @@ def draw_watched_plan(random: Random) -> Plan:
     ]
     events.append((200, Call("run", ["write"])))
     methods = ["run"] * 5 + ["interleave", "peek", "follow", "follow", "stream_alone", "start_task", "call_from_task"]
+    methods += ["start_timer", *["stream"] * random.choice([0, 0, 3])]
     cycle_share = random.choice([0, 0.4])
     methods += ["run_in_batch"] * 10 * (kind == "batched")
     for name in random.choices(methods, k=random.randint(4, 14)):
@@ -256,7 +258,9 @@ def draw_reminder_race(random: Random, latency_ms: int) -> list[tuple[int | str,
 def draw_call(random: Random) -> Call:
     steps = [random.choice([draw_step, draw_step, draw_remind])(random) for _ in range(random.randint(0, 2))]
     end: list[Step] = random.choice([[], [], [], [], ["deactivate"], ["raise"], ["delete"], ["delete", 150]])
-    name = random.choice(["run", "run", "run", "interleave", "reenter", "stream", "start_task", "call_from_task"])
+    name = random.choice(
+        ["run", "run", "run", "interleave", "reenter", "stream", "start_task", "call_from_task", "start_timer"]
+    )
     if name == "reenter":
         return Call("run", [draw_step(random), Cycle(steps + end, is_awaited=random.random() < 0.5), draw_step(random)])
     return Call(name, steps + end)
