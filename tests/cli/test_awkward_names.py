@@ -32,7 +32,8 @@ from callboard.host import (
     method,
     persistent,
 )
-from callboard.host.stores.base import ActorKey, find_fence_error
+from callboard.host.stores.base import ActorKey
+from callboard.host.stores.fencing import find_fence_error
 from callboard.server.settings import HostServiceSettings
 from harness.cluster.processes import REPOSITORY
 from tests.support.doctor import run

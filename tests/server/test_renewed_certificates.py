@@ -178,7 +178,7 @@ def test_renewed_certificate_with_a_different_identity_is_ignored(
 
 
 def test_renewed_files_are_used_once_they_can_be_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def out_of_files(_path: Path) -> bytes:
+    def out_of_files(*_: object) -> bytes:
         raise OSError(errno.EMFILE, "Too many open files")
 
     monkeypatch.setattr("callboard.transport.tls.POLL_INTERVAL_S", 0)
@@ -187,6 +187,6 @@ def test_renewed_files_are_used_once_they_can_be_read(tmp_path: Path, monkeypatc
     former = certificates.current()
     files = ca.write(tmp_path, *REPLICA)
     with monkeypatch.context() as meanwhile:
-        meanwhile.setattr(Path, "read_bytes", out_of_files)
+        meanwhile.setattr(Path, "open", out_of_files)
         assert certificates.current() is former
     assert certificates.current().certificate == files.certificate.read_bytes()

@@ -32,8 +32,9 @@ def test_failed_command_fails_the_run(capsys: pytest.CaptureFixture[str]) -> Non
 
 def test_make_test_leaves_lint_to_ci() -> None:
     assert [stage.name for stage in plan_stages(["fast"])] == ["spec", "tests"]
-    tiers = (REPOSITORY / ".ci" / "run").read_text().partition("harness.tools.stages")[2].split()
-    assert plan_stages(tiers) == plan_stages(["lint", "fast", "slow"])
+    script = (REPOSITORY / ".ci" / "run").read_text()
+    assert re.findall(r"^make (\w+)", script, re.MULTILINE) == ["test", "setup"]
+    assert script.partition("harness.tools.stages")[2].split() == ["lint", "slow"]
 
 
 def test_help_lists_every_target_on_one_screen() -> None:

@@ -45,13 +45,13 @@ async def test_state_is_reloaded_after_swallowed_store_error(last_error: str) ->
         assert await cart.add() == (2 if last_error == "fails" else 3)
 
 
-async def test_on_deactivate_can_save_after_failed_reminder() -> None:
+async def test_on_deactivate_cannot_save_after_failed_reminder() -> None:
     async with ActorTestCluster(actors=[Cart], store=StoreFault("fails")) as cluster:
         with pytest.raises(ActorFailedError, match="StoreUnavailableError"):
             await cluster.client.actor(Cart, "a").add_without_saving()
         await settle()
-        assert Cart.ends == ["store: saved 1"]
-        assert await cluster.client.actor(Cart, "a").add() == 2
+        assert Cart.ends == ["store: BrokenActivationError"]
+        assert await cluster.client.actor(Cart, "a").add() == 1
 
 
 # -- background tasks and logs ---------------------------------------------------------------------------

@@ -187,7 +187,7 @@ async def test_deploy_logs_one_line_about_running_tasks(step: str, caplog: pytes
         await cluster.advance(1000)
         (record,) = (record for record in caplog.records if "background task" in record.message)
     assert record.levelno == logging.INFO
-    assert ".task add" in record.message
+    assert ".task wait" in record.message
 
 
 async def test_slow_eviction_hooks_keep_activations_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
