@@ -253,6 +253,7 @@ class RawBookkeeper(Actor):
                 run.variable = argument
                 for step in self.scripts.steps[script]:
                     if isinstance(step, Remind):  # no turn would commit it, so it is stored before `remind` returns
+                        self.audit.may_fail |= run.has_trespassed  # the host then cancels the task during that commit
                         await self.remind_from_task(step)
                     elif not isinstance(step, Send):
                         await self.apply(run, step)
