@@ -120,7 +120,7 @@ async def test_doctor_reports_single_and_combined_replica_faults(tmp_path: Path)
 
         shutil.rmtree(third.data_dir)
         third.start()
-        lost = r"replica-3 restarted with a different data directory.* If its disk was lost: callboard replica replace"
+        lost = r"replica-3 restarted with a different data directory.* disk was lost: \S+ callboard replica replace"
         await wait_for_findings(cluster.addresses, 1, lost)
         assert await find_firing(cluster.servers) == {"CallboardReplicaDegraded", "CallboardReplicaIsolated"}
         await second.suspend()
@@ -301,7 +301,7 @@ async def test_doctor_limits_number_and_concurrency_of_host_queries(monkeypatch:
         assert (len(concurrency), max(concurrency)) == (3, 2)
         assert "doctor queries at most 3 hosts" in result.stdout
         # The suggested commands must work as printed, even outside the default namespace.
-        commands = [each["command"].split()[1:] for each in json.loads(result.stdout)["findings"] if each["command"]]
+        commands = [each["command"].split()[2:] for each in json.loads(result.stdout)["findings"] if each["command"]]
         assert {command[0] for command in commands} == {"remove", "uncordon"}
         for command in reversed(commands):
             done = await callboard(replica, *command)
