@@ -14,6 +14,7 @@ from google.protobuf.json_format import MessageToDict
 from google.protobuf.message import Message
 from rich import box
 from rich.console import Console, Group
+from rich.padding import Padding
 from rich.table import Table
 from rich.text import Text
 from typing_extensions import override
@@ -31,6 +32,21 @@ def build_table(rows: Sequence[Mapping[str, str | tuple[str, ...]]]) -> Table:
     """Build a table from rows keyed by column name, omitting empty columns. A tuple is a cell of several lines."""
     columns = [name for name in rows[0] if any(row[name] for row in rows)]
     return _make_table(columns, ([row[name] or "-" for name in columns] for row in rows), box.SIMPLE_HEAD)
+
+
+def print_rows(console: Console, rows: Sequence[Mapping[str, str]], heading: str) -> None:
+    """Print a table, or if its cells would wrap, each row as a paragraph under its cell in the column `heading`.
+
+    A name or an address that wraps inside a cell cannot be copied.
+    """
+    table = build_table(rows)
+    if console.measure(table, options=console.options.update_width(sys.maxsize)).maximum <= console.width:
+        console.print(table)
+        return
+    for row in rows:
+        console.print(row[heading], style="bold", soft_wrap=True)
+        cells = "  ".join(f"{name}: {text}" for name, text in row.items() if text and name != heading)
+        console.print(Padding.indent(cells, 2))
 
 
 def build_facts_table(title: str, value: str, facts: Mapping[str, str]) -> Table:
