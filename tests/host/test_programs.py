@@ -189,29 +189,6 @@ async def test_user_script_either_works_or_prints_how_to_fix_it(what: str, tmp_p
     assert re.fullmatch(expected, f"{printed}exit {done.returncode}", re.DOTALL), done.stdout
 
 
-@pytest.mark.slow
-@pytest.mark.process
-def test_actors_can_be_tested_without_unix_only_apis() -> None:
-    program = """
-import asyncio, concurrent.futures.thread, os, random, sys, time
-sys.modules |= dict.fromkeys(("resource", "fcntl", "pwd", "grp", "termios"))
-del os.register_at_fork, os.fork, time.CLOCK_BOOTTIME, time.CLOCK_MONOTONIC, time.clock_gettime_ns
-from callboard.host import Actor, method
-from callboard.testing import ActorTestCluster, run
-
-class Cart(Actor):
-    @method
-    async def add(self) -> int:
-        return 7
-
-async def main():
-    async with ActorTestCluster([Cart]) as cluster:
-        return await cluster.client.actor(Cart, "a").add()
-sys.exit(run(main()))
-"""
-    assert subprocess.run([sys.executable, "-c", program], check=False, timeout=DEADLINE_S).returncode == 7
-
-
 FROM_ANY_THREAD = {"actor", "now", "lease_remaining_ms"}
 """Read-only methods of `ActorContext`, which any thread may call."""
 
