@@ -2,7 +2,7 @@
 
 import asyncio
 from dataclasses import dataclass, make_dataclass
-from enum import Enum
+from enum import Enum, Flag
 from typing import Annotated, Any, NamedTuple
 
 import msgspec
@@ -195,6 +195,8 @@ def test_change_of_meaning_is_found(old, new):
         (holder(a=Totals), holder(a=Totals, b=Reordered)),
         (holder(a=Totals, b=Reordered), holder(b=Reordered, a=Totals)),
         (Enum("Step", {"A": 1, "B": 2}), Enum("Step", {"B": 2, "RENAMED": 1, "C": 3})),
+        (Enum("Plan", {"V1": 1, "LATEST": 1}), Enum("Plan", {"V1": 1, "V2": 2, "LATEST": 2})),
+        (Flag("Right", {"R": 1, "W": 2, "ALL": 3}), Flag("Right", {"R": 1, "W": 2, "X": 4, "RW": 3, "ALL": 7})),
         (open_model("count"), open_model("count", "total")),
     ],
 )

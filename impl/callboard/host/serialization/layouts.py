@@ -76,8 +76,8 @@ def _is_positional(kind: Any) -> bool:
 
 
 def _list_codes(kind: Any) -> dict[str, str]:
-    if is_subclass(kind, Enum):
-        return {name: encode(member.value).hex() for name, member in kind.__members__.items()}
+    if is_subclass(kind, Enum):  # without aliases such as `LATEST` or `ALL`, which are meant to change
+        return {member.name: encode(member.value).hex() for member in kind}
     names = getattr(kind, "__struct_fields__", getattr(kind, "_fields", ())) if _is_positional(kind) else ()
     return {name: str(position) for position, name in enumerate(names)}
 
