@@ -241,6 +241,8 @@ async def test_adding_rowids_keeps_everything_and_running_hosts(store: SqliteSto
     await running.commit(Commit(KEY, expected_version=0, fence=7, delete=True))
     await database.run(
         "ALTER TABLE callboard_actor ADD own TEXT DEFAULT 'column'",
+        'ALTER TABLE callboard_actor ADD "own ""size""" INTEGER DEFAULT 1',
+        "ALTER TABLE callboard_reminder ADD due_s AS (due_ms / 1000)",
         "CREATE INDEX own_index ON callboard_reminder (due_ms)",
         "CREATE VIEW own_view AS SELECT id FROM callboard_actor",
         "CREATE TABLE own (a, b, c, FOREIGN KEY (a, b, c) REFERENCES callboard_actor ON DELETE CASCADE)",

@@ -82,6 +82,8 @@ SELECT name, sql FROM sqlite_master
 WHERE name IN ('callboard_actor', 'callboard_reminder') AND sql LIKE '%WITHOUT ROWID'"""
 """Selects the tables of 1.x that hold large values. Without rowids, a search reads each whole row that it passes."""
 _DEPENDENTS = "SELECT sql FROM sqlite_master WHERE tbl_name = ? COLLATE NOCASE AND type <> 'table' AND sql IS NOT NULL"
+_WRITABLE_COLUMNS = """SELECT group_concat(printf('"%w"', name)) FROM pragma_table_info(?)"""
+"""Selects a table's quoted column names, without those of generated columns."""
 
 
 def read_format(connection: sqlite3.Connection) -> int:
@@ -128,7 +130,8 @@ def _add_rowids(connection: sqlite3.Connection, table: str, definition: str) -> 
     dependents = connection.execute(_DEPENDENTS, (table,)).fetchall()
     connection.execute(f"ALTER TABLE {table} RENAME TO callboard_former")
     connection.execute(definition.removesuffix("WITHOUT ROWID"))
-    connection.execute(f"INSERT INTO {table} SELECT * FROM callboard_former")  # noqa: S608
+    (columns,) = connection.execute(_WRITABLE_COLUMNS, (table,)).fetchone()
+    connection.execute(f"INSERT INTO {table} ({columns}) SELECT {columns} FROM callboard_former")  # noqa: S608
     connection.execute("DROP TABLE callboard_former")
     for (statement,) in dependents:
         connection.execute(statement)
