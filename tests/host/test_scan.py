@@ -13,6 +13,7 @@ from callboard.host import (
     PostgresStore,
     SqliteStore,
     StateError,
+    StoreError,
     VersionConflictError,
     entries,
     method,
@@ -150,3 +151,9 @@ async def test_a_scan_uses_the_types_of_a_generic_actor() -> None:
 async def test_a_scan_rejects_another_attribute(scan, attribute, message) -> None:
     with pytest.raises(TypeError, match=message):
         await collect(scan(MemoryStore(), "default", Wallet, attribute))
+
+
+@pytest.mark.parametrize("namespace", [None, ""])
+async def test_a_scan_of_an_invalid_namespace_is_not_empty_but_fails(namespace) -> None:
+    with pytest.raises(StoreError, match=f"namespace {namespace!r} is "):
+        await collect(scan_state(MemoryStore(), namespace, Wallet, Wallet.balance))
