@@ -97,6 +97,14 @@ async def test_a_failed_check_is_repeated_until_the_time_is_over(settle_ms: int,
     assert len(made) == checks
 
 
+async def test_a_check_that_returns_its_verdict_does_not_pass() -> None:
+    async def check(_self):
+        return False
+
+    with pytest.raises(TypeError, match="check returned False: use `assert`"):
+        await check_workload(vary(check=check), duration_ms=1)
+
+
 @pytest.mark.parametrize(
     ("workload", "message"),
     [
@@ -104,6 +112,8 @@ async def test_a_failed_check_is_repeated_until_the_time_is_over(settle_ms: int,
         (vary(actors=()), "Varied has no `actors`"),
         (vary(check=Workload.check), "Varied needs `async def check`"),
         (vary(step=lambda *_: None), "Varied needs `async def step`"),
+        (vary(step=Deposits.check), r"Varied.step must take the parameters \(self, number\)"),
+        (vary(check=Deposits.step), r"Varied.check must take the parameters \(self\)"),
         (vary(callers=0), "Varied.callers is 0"),
     ],
 )
