@@ -13,17 +13,12 @@ from callboard.core.state.records import ReplicatedState
 from callboard.core.state.slot_records import HostNamespace
 from callboard.core.state.versions import Policy, Version
 from callboard.server.admin.restore import RestoreRejectedError
+from tests.support.caps import CAPS
 from tests.support.replicas import run_replica
 
 pytestmark = pytest.mark.slow
 
-CAPPED = """
-import resource
-resource.setrlimit(resource.RLIMIT_DATA, (512 << 20, 512 << 20))
-resource.setrlimit(resource.RLIMIT_CPU, (20, 20))
-from callboard.cli.main import main
-main()
-"""
+CAPPED = f"{CAPS}from callboard.cli.main import main; main()"
 
 
 def seal(body):
@@ -76,6 +71,12 @@ def test_a_bad_file_is_refused_in_one_line(name, tmp_path):
     assert result.returncode in {1, 2}
     assert result.stderr.splitlines()[-1].startswith("Error: ")
     assert text in result.stderr.splitlines()[-1]
+
+
+def test_an_endless_ca_of_the_certificates_command_is_refused(tmp_path):
+    (tmp_path / "ca.pem").symlink_to("file")
+    result = run_capped("certificates . --replica r1", None, tmp_path)
+    assert result.stderr == "Error: cannot use ca.pem: it is larger than the limit of 1,048,576 bytes\n"
 
 
 def test_a_backup_of_huge_tables_is_inspected_without_expanding_them(tmp_path):

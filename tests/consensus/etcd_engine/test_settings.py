@@ -23,6 +23,13 @@ def test_prefix_must_be_utf8():
         EtcdSettings(endpoints="[::1]:1", prefix="/\udcff")
 
 
+def test_password_file_is_bounded(tmp_path):
+    settings = EtcdSettings(endpoints="[::1]:1", user="u", password_file=tmp_path / "password")
+    settings.password_file.write_bytes(b"x" * (2**20 + 1))
+    with pytest.raises(EngineStartError, match="password: it is larger than the limit of 1,048,576 bytes"):
+        settings.read_password()
+
+
 def test_password_file_may_have_a_byte_order_mark_but_must_be_utf8(tmp_path):
     settings = EtcdSettings(endpoints="[::1]:1", user="u", password_file=tmp_path / "password")
     settings.password_file.write_bytes("sécret\r\n".encode("utf-8-sig"))

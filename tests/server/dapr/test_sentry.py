@@ -133,6 +133,8 @@ async def test_a_failed_certificate_request_reports_the_cause(tmp_path: Path) ->
         )
         (tmp_path / "token").write_bytes(b"\xff")
         assert "can't decode" in await get_sentry_error(settings)
+        (tmp_path / "token").write_bytes(b"x" * (2**20 + 1))
+        assert f"larger than the limit of 1,048,576 bytes: '{settings.token}'" in await get_sentry_error(settings)
         (tmp_path / "token").unlink()
         assert "No such file or directory: " in await get_sentry_error(settings)
         (tmp_path / "token").write_text(TOKEN)
