@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import tracemalloc
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 
@@ -10,8 +9,10 @@ import pytest
 
 from callboard.host import Actor, BadCallError, method
 from callboard.testing import ActorTestCluster
+from tests.support.caps import run_under_caps
 
-SIZE = 8 << 20
+SIZE = 200_000_000
+"""The cap on memory has no room for three copies."""
 
 
 @dataclass
@@ -28,15 +29,15 @@ class Archive(Actor):
         yield len(pages)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("call", [lambda it, pages: it.add(pages), lambda it, pages: anext(it.scan(pages))])
-async def test_an_oversized_argument_is_not_copied_for_checks(call):
-    pages = [Page("x" * 1024)] * (SIZE // 1024)
+async def send_oversized_argument(name):
+    pages = [Page("x" * 100_000)] * (SIZE // 100_000)
     async with ActorTestCluster([Archive], slot_bits=4) as cluster:
-        tracemalloc.start()
-        try:
-            with pytest.raises(BadCallError, match="the limit is 1048576"):
-                await call(cluster.client.actor(Archive, "a"), pages)
-            assert tracemalloc.get_traced_memory()[1] < 2 * SIZE
-        finally:
-            tracemalloc.stop()
+        archive = cluster.client.actor(Archive, "a")
+        with pytest.raises(BadCallError, match="the limit is 1048576"):
+            await (archive.add(pages) if name == "add" else anext(archive.scan(pages)))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["add", "scan"])
+def test_an_oversized_argument_is_not_copied_for_checks(name):
+    run_under_caps(send_oversized_argument, name)

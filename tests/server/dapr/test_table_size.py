@@ -12,6 +12,7 @@ from callboard.core.state.sidecar_records import SidecarMember, SidecarRecord
 from callboard.server.dapr.generated import placement_pb2
 from callboard.server.dapr.runner import ORDER_BYTES_MAX
 from callboard.server.dapr.tables import OrderCache, encode_update_order, measure_update_order
+from tests.support.caps import run_under_caps
 from tests.support.replicas import connect_sidecar, make_report, run_replica
 
 TYPES = tuple(f"OrderActor{number:02}" for number in range(20))
@@ -48,7 +49,11 @@ def test_the_measured_size_is_a_close_upper_bound(hosts: int) -> None:
 
 
 @pytest.mark.slow
-async def test_only_the_sidecar_that_would_overflow_the_tables_is_rejected() -> None:
+def test_only_the_sidecar_that_would_overflow_the_tables_is_rejected() -> None:
+    run_under_caps(overflow_the_tables)
+
+
+async def overflow_the_tables() -> None:
     types = [f"T{number}" for number in range(1000)]
     reports = [make_report(str(number) * 250, *types, id="a" * 250) for number in range(6)]
     async with run_replica() as replica, AsyncExitStack() as stack:
