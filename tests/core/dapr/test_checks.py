@@ -66,6 +66,7 @@ def test_valid_sidecar_messages_are_accepted() -> None:
         ),
         (evolve(GOOD, name="n" * 256), "INVALID_ARGUMENT", "host name has 256 characters; the limit is 255"),
         (evolve(GOOD, name="a\x1b[2J"), "INVALID_ARGUMENT", r"host name 'a\x1b[2J' has control characters"),
+        (evolve(GOOD, namespace="a\u202e"), "INVALID_ARGUMENT", r"namespace 'a\u202e' has control characters"),
         (evolve(GOOD, actor_types=("a\nb",)), "INVALID_ARGUMENT", r"actor type 'a\nb' has control characters"),
         (evolve(GOOD, app_id="i" * 256), "INVALID_ARGUMENT", "host ID has 256 characters; the limit is 255"),
         (
