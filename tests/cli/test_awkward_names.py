@@ -14,9 +14,10 @@ from contextlib import AsyncExitStack
 import click
 import pytest
 from attrs import evolve
+from prometheus_client import generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 
-from callboard.cli.main import main
+from callboard.cli.main import load_command, main
 from callboard.cli.types import Addresses
 from callboard.core.state.slot_records import HostNamespace, HostRecord, StoreOwnership
 from callboard.core.state.store_owners import find_changed_store_problem
@@ -34,6 +35,7 @@ from callboard.host import (
 )
 from callboard.host.stores.base import ActorKey
 from callboard.host.stores.fencing import find_fence_error
+from callboard.server.console.view import ClusterView
 from callboard.server.settings import HostServiceSettings
 from harness.cluster.processes import REPOSITORY
 from tests.support.doctor import run
@@ -173,8 +175,10 @@ async def test_awkward_names_in_a_cluster_stay_text(seed, tmp_path, monkeypatch,
 
         for name in hosts:
             await check("cordon", "--", name)
-        await until(lambda: b"FORGED" in replica.metrics.exposition(), "the leader knows of the failing reminder")
-        for family in text_string_to_metric_families(replica.metrics.exposition().decode()):
+        await until(
+            lambda: b"FORGED" in generate_latest(replica.metrics.registry), "the leader knows of the failing reminder"
+        )
+        for family in text_string_to_metric_families(generate_latest(replica.metrics.registry).decode()):
             assert all(text.isprintable() for sample in family.samples for text in sample.labels.values())
         report = await check("doctor", code=1)
         assert "FORGED" in report
@@ -185,6 +189,23 @@ async def test_awkward_names_in_a_cluster_stay_text(seed, tmp_path, monkeypatch,
             await check(*(await asyncio.to_thread(split_like_a_shell, command))[1:])
         assert list(replica.state.host_namespaces) == [namespace]
         assert "cordoned or draining" not in await check("handoff")
+
+
+@pytest.mark.slow
+async def test_suggested_commands_hold_in_a_shell_that_sets_another_namespace(monkeypatch):
+    async with run_replica() as replica, make_host(replica, "web", Trial, settings=QUICK):
+        monkeypatch.setenv("CALLBOARD_ADDRESS", f"127.0.0.1:{replica.grpc_port}")
+        await run("cordon", "web")
+        monkeypatch.setenv("CALLBOARD_NAMESPACE", "shop")
+        assert "callboard uncordon web --namespace default\n" in (await run("doctor")).output
+        console = ClusterView(replica.group, replica.epochs, replica.engine, replica.system.clock, replica.rejected)
+        assert '"callboard remove web --namespace default"' in json.dumps(console.render("default", ""))
+
+
+@pytest.mark.parametrize("command", ["run", "dev"])
+def test_an_empty_program_name_is_a_usage_error(command):
+    with pytest.raises(click.BadParameter, match="the program's name is empty"):
+        load_command(command).make_context(command, ["--", "", "app.py"])
 
 
 def test_hints_to_take_a_store_quote_the_namespace():

@@ -12,6 +12,7 @@ import click
 
 from callboard import __version__
 from callboard.cli.terminal import echo
+from callboard.cli.types import make_command_argument
 from callboard.transport.listener import AddressError, check_can_bind
 from callboard.util.addresses import LOOPBACK
 from callboard.util.stderr import queue_stderr
@@ -33,7 +34,7 @@ CONSOLE_PORT = 8080
 @click.option(
     "--data-dir", type=click.Path(path_type=Path), help="Data directory.  [default: ~/.local/state/callboard/dev]"
 )
-@click.argument("command", nargs=-1, type=click.UNPROCESSED)
+@make_command_argument(required=False)
 @click.pass_context
 def dev(
     context: click.Context, port: int, console_port: int | None, data_dir: Path | None, command: tuple[str, ...]

@@ -205,3 +205,14 @@ def stack_decorators(*decorators: Decorator) -> Decorator:
         return function
 
     return apply
+
+
+def _check_command(_context: click.Context, _argument: click.Parameter, command: tuple[str, ...]) -> tuple[str, ...]:
+    if command and not command[0]:
+        raise click.BadParameter("the program's name is empty: is a shell variable unset?")
+    return command
+
+
+def make_command_argument(*, required: bool) -> Decorator:
+    """Build the argument COMMAND: a program to run, and its arguments."""
+    return click.argument("command", nargs=-1, required=required, type=click.UNPROCESSED, callback=_check_command)
