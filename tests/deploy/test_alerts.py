@@ -15,6 +15,7 @@ from urllib.error import HTTPError
 
 import pytest
 from attrs import evolve
+from prometheus_client import generate_latest
 from structlog.testing import capture_logs
 
 from callboard.cli.doctor.replica_rules import diagnose
@@ -71,7 +72,7 @@ async def test_lost_host_alerts_survive_replica_restarts() -> None:
         reasons = [(each["host"], each["reason"]) for each in lines if each["event"] == "a host is no longer a member"]
         replaced = ("host-1", "a host with the same name joined before it deregistered")
         assert reasons == [*[replaced] * 3, ("host-2", "it stopped renewing its lease")]
-        counted = b"".join(each.metrics.exposition() for each in cluster.replicas.values()).decode()
+        counted = b"".join(generate_latest(each.metrics.registry) for each in cluster.replicas.values()).decode()
         assert f'callboard_namespace_removals_total{{cause="replaced",namespace="{NAMESPACE}"}} 3.0' in counted
         for name in list(cluster.replicas):
             await restart(cluster, name)
@@ -150,7 +151,7 @@ async def test_unserved_actor_type_is_reported() -> None:
     async with run_replica() as replica, make_host(replica, "stays", Cart, store=store):
 
         def scraped() -> Scrape:
-            return scrape({"r1": replica.metrics.exposition().decode()})
+            return scrape({"r1": generate_latest(replica.metrics.registry).decode()})
 
         async with make_host(replica, "leaves", Lamp, store=store):
             served = scraped()
@@ -341,7 +342,7 @@ async def test_denied_compaction_is_reported(tmp_path: Path, monkeypatch: pytest
                 monkeypatch.setattr(EtcdClient, "compact", AsyncMock(side_effect=EtcdRejected("permission denied")))
             await wait_until(lambda: bool(replica.engine.status().compaction_error) is compacts, what="a probe")
             assert ("--etcd-compact-history=false" in (await callboard(replica, "doctor")).stdout) is compacts
-            scraped = scrape({"r1": replica.metrics.exposition().decode()})
+            scraped = scrape({"r1": generate_latest(replica.metrics.registry).decode()})
         oldest = {"key": b64encode(b"/callboard/x").decode(), "revision": 1}
         etcd.call_gateway("/v3/kv/range", oldest, token=token)  # the probe has discarded nothing
     assert ("CallboardEtcdCompactionDenied" in find_lasting_alerts(scraped, minutes=2)) is compacts

@@ -17,6 +17,7 @@ from typing import Any
 
 import aiohttp
 import pytest
+from prometheus_client import generate_latest
 
 from callboard.cli.dependent import wrap_command
 from callboard.host import Host, HostSettings, MemoryStore
@@ -98,7 +99,9 @@ async def test_guide_application_survives_killed_worker(tmp_path: Path, ip: str)
             await wait_for_findings([address], 0)
             assert f"{victim['name']} was replaced" in (await callboard(replica, "members")).stdout
             assert {await fetch(f"{web}/pages/{page}", "POST") for page in range(30)} == {(200, "2")}
-            samples = scrape(await scrape_workers(), HOSTS) | scrape({"r1": replica.metrics.exposition().decode()})
+            samples = scrape(await scrape_workers(), HOSTS) | scrape(
+                {"r1": generate_latest(replica.metrics.registry).decode()}
+            )
             firing = await asyncio.to_thread(find_lasting_alerts, samples)
             assert not [each for each in firing if not re.search("Disk|Replica", each)]  # those judge this machine
 

@@ -7,6 +7,7 @@ from itertools import pairwise
 
 import pytest
 from attrs import evolve
+from prometheus_client import generate_latest
 
 from callboard.consensus.memory import MemorySettings
 from callboard.core.state import deleted_namespaces, membership
@@ -79,12 +80,12 @@ async def test_deleted_namespace_loses_metrics_but_keeps_highest_fencing_token(m
         replica, label = cluster.replicas[REPLICA], f'namespace="{NAMESPACE}"'.encode()
         _, fence = await cluster.client.actor(Counter, "a").add()
         for policy in ("barrier", "exclusive"):
-            assert label in replica.metrics.exposition()
+            assert label in generate_latest(replica.metrics.registry)
             if NAMESPACE in replica.state.host_namespaces:
                 await delete_namespace(cluster)
             else:
                 await cluster.operate("DeleteNamespace", admin_pb2.DeleteNamespaceRequest(name=NAMESPACE))
-            assert label not in replica.metrics.exposition()
+            assert label not in generate_latest(replica.metrics.registry)
             await cluster.operate("CreateNamespace", admin_pb2.CreateNamespaceRequest(name=NAMESPACE, policy=policy))
         assert replica.state.host_namespaces[NAMESPACE].fence >= fence
 

@@ -10,7 +10,7 @@ from harness.cluster.alerts import HOSTS, Scrape, find_firing_after, scrape
 
 def scrape_cluster(cluster: ActorTestCluster) -> dict[str, float]:
     """Return the current samples of all replicas and hosts, as Prometheus would scrape them."""
-    found = scrape({name: each.metrics.exposition().decode() for name, each in cluster.replicas.items()})
+    found = scrape({name: generate_latest(each.metrics.registry).decode() for name, each in cluster.replicas.items()})
     for name, host in cluster.hosts.items():
         registry = CollectorRegistry()
         registry.register(host.metrics)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, ProcessCollector, generate_latest
+from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, ProcessCollector
 
 _LATENCY_BUCKETS = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
 
@@ -77,7 +77,3 @@ class Metrics:
             self.round_seconds,
         ):
             metric.remove_by_labels({"namespace": name})
-
-    def exposition(self) -> bytes:
-        """Render all metrics in the Prometheus text format."""
-        return generate_latest(self.registry)

@@ -23,6 +23,7 @@ from google.protobuf.message import Message
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, rule
+from prometheus_client import generate_latest
 
 from callboard.core.hosts.host_events import WelcomeReceived
 from callboard.core.state.slot_records import LEASE_MS_MAX, HostNamespace, StoreOwnership, slot_of
@@ -375,7 +376,7 @@ class HostileMachine(RuleBasedStateMachine):
         process = self.cluster.processes[leader.group.replica_id]
         for name in (NAME, "dapr"):
             json.dumps(process.call(console.render, name, TYPE))
-        process.call(leader.metrics.exposition)
+        process.call(generate_latest, leader.metrics.registry)
 
 
 HostileMachine.TestCase.settings = settings(max_examples=settings().max_examples // 5, stateful_step_count=6)

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 from attrs import evolve
+from prometheus_client import generate_latest
 from structlog.testing import capture_logs
 
 from callboard.consensus.interface import ApplyResult, NotApplied, OutcomeUnknown, ProposalError
@@ -142,7 +143,7 @@ async def test_handoff_lists_the_awaited_hosts(replica: Replica) -> None:
     pending = json.loads(await run_ok(replica, "handoff", "-o", "json"))["waiting"]
     assert {giver["cause"] for item in pending for giver in item["givers"]} == {"not heard"}
     assert all(item["waited_ms"] >= 0 and giver["remaining_ms"] for item in pending for giver in item["givers"])
-    output = replica.metrics.exposition().decode()
+    output = generate_latest(replica.metrics.registry).decode()
     assert 'callboard_namespace_members{namespace="carts"} 2.0' in output
     assert 'callboard_namespace_waiting_slots{giver="h1",namespace="carts"} 16.0' in output
     assert 'callboard_namespace_oldest_wait_seconds{namespace="carts"}' in output

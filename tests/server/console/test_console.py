@@ -9,6 +9,7 @@ import aiohttp
 import pytest
 from attrs import evolve
 from playwright.async_api import expect
+from prometheus_client import generate_latest
 
 from callboard.cli.dev_server import DEV_HANDOFF
 from callboard.core.state.commands import CommitHostBatch, CreateHostNamespace, Removal
@@ -127,7 +128,7 @@ async def test_manual_actor_move_appears_in_console_and_metrics(chromium: str) -
         giver, taker = ("h1", "h2") if owner and owner.name == "h1" else ("h2", "h1")
         moved = await run_command("move", "Cart", "alice", "--to", taker, address)
         assert f"Cart/alice is moving to {taker}, with its whole slot" in moved.stdout
-        assert b'swaps_total{cause="operator",namespace="default"} 1.0' in replica.metrics.exposition()
+        assert b'swaps_total{cause="operator",namespace="default"} 1.0' in generate_latest(replica.metrics.registry)
         async with open_page(get_console_url(replica), chromium, **DESKTOP) as page:
             await page.get_by_text("balancing keys and CPU time").wait_for()
             await page.get_by_text(f"of Cart moved from {giver} to {taker}: an operator moved 'alice'").wait_for()

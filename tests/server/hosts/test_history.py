@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 from attrs import evolve
+from prometheus_client import generate_latest
 from typing_extensions import override
 
 from callboard.core.state.commands import CommitHostBatch, Removal
@@ -134,5 +135,5 @@ async def test_only_repeated_crashes_are_reported(names: str, ago_s: int, findin
             texts = [each["what"] for each in json.loads(output)["findings"]]
             about_losses = [each for each in texts if re.search("lost|vanished", each)]
             assert [bool(finding and re.search(finding, each)) for each in about_losses] == [True] * bool(finding)
-            firing = find_lasting_alerts(scrape({"r1": replica.metrics.exposition().decode()}))
+            firing = find_lasting_alerts(scrape({"r1": generate_latest(replica.metrics.registry).decode()}))
     assert {each for each in firing if "Host" in each} == ({"CallboardHostFlaps"} if finding else set())
