@@ -192,7 +192,8 @@ async def test_awkward_names_in_a_cluster_stay_text(seed, tmp_path, monkeypatch,
 
 
 @pytest.mark.slow
-async def test_suggested_commands_hold_in_a_shell_that_sets_another_namespace(monkeypatch):
+async def test_suggested_commands_hold_in_a_shell_that_sets_another_namespace(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
     async with run_replica() as replica, make_host(replica, "web", Trial, settings=QUICK):
         monkeypatch.setenv("CALLBOARD_ADDRESS", f"127.0.0.1:{replica.grpc_port}")
         await run("cordon", "web")
