@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import AsyncGenerator, Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, ClassVar
+from weakref import WeakValueDictionary
 
 import pytest
 
@@ -120,8 +122,13 @@ def keep_in_global(actor: Any) -> Callable[[], Article]:
     return lambda: GLOBAL[0]
 
 
+def keep_weakly(actor: Any) -> Callable[[], Article]:
+    by_sku = WeakValueDictionary(tea=actor.shelf.articles[0])
+    return lambda: by_sku["tea"]
+
+
 GLOBAL: list[Article] = []
-KEEPERS = [keep_in_attribute, keep_in_closure, keep_among_many, keep_in_global]
+KEEPERS = [keep_in_attribute, keep_in_closure, keep_among_many, keep_in_global, keep_weakly]
 
 
 class FullStore(MemoryStore):
@@ -239,7 +246,7 @@ async def test_failed_call_neither_undoes_nor_stops_a_task_that_calls_its_actor(
 
 
 async def test_thread_of_a_cancelled_method_does_not_write_into_a_later_one() -> None:
-    started, proceed, done = asyncio.Event(), threading.Event(), threading.Event()
+    started, proceed, done, pool = asyncio.Event(), threading.Event(), threading.Event(), ThreadPoolExecutor(1)
 
     def bill(usage: Usage) -> None:
         proceed.wait(60)
@@ -250,7 +257,7 @@ async def test_thread_of_a_cancelled_method_does_not_write_into_a_later_one() ->
         @method
         async def bill_in_thread(self) -> None:
             started.set()
-            await asyncio.to_thread(bill, self.usage)
+            await asyncio.wrap_future(pool.submit(bill, self.usage))  # virtual time would wait for `to_thread`
 
         @method
         async def add_beside_thread(self) -> Usage:
@@ -264,3 +271,4 @@ async def test_thread_of_a_cancelled_method_does_not_write_into_a_later_one() ->
         await started.wait()
         billing.cancel()
         assert await meter.add_beside_thread() == Usage(seconds=1, billed=0)
+    pool.shutdown()

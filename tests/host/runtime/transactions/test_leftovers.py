@@ -1,0 +1,146 @@
+"""A task that outlives its turn cannot change the state, and a write to a reader's copy is never acknowledged."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator
+from contextlib import AsyncExitStack, aclosing, suppress
+from dataclasses import dataclass
+from functools import cached_property
+
+import pytest
+
+from callboard.host import Actor, ActorFailedError, method, persistent
+from callboard.host.actor.state import Persistent
+from callboard.testing import ActorTestCluster
+
+pytestmark = pytest.mark.virtual_time
+
+
+@dataclass
+class Order:
+    shipped: int = 0
+    notes: int = 0
+
+
+async def ship(order: Order) -> None:
+    await asyncio.sleep(1)
+    order.shipped += 1
+
+
+async def decline() -> None:
+    raise ValueError("declined")
+
+
+class Shop(Actor):
+    order = persistent(Order)
+
+    @cached_property
+    def index(self) -> dict[str, Order]:
+        return {"main": self.order}
+
+    @method
+    async def note(self, pause: int = 0) -> Order:
+        await asyncio.sleep(pause)
+        self.order.notes += 1
+        return self.order
+
+    @method
+    async def ship_and_wait(self) -> None:
+        await asyncio.gather(ship(self.order), ship(self.order))
+
+    @method
+    async def ship_and_fail(self) -> None:
+        await asyncio.gather(ship(self.order), decline())  # the other task goes on
+
+    @method
+    async def ship_later(self) -> None:
+        self.task = asyncio.create_task(ship(self.order))
+
+    @method
+    async def ship_each(self) -> AsyncGenerator[int, None]:
+        self.index["main"].shipped += 1
+        yield self.index["main"].shipped
+
+    @method(interleave=True)
+    async def ship_by_timer(self) -> None:
+        order = self.order
+        self.context.start_timer("ship", lambda: ship(order), due_ms=0)
+
+    @method(interleave=True)
+    async def look_up(self) -> Order:
+        return self.index["main"]
+
+    @method(interleave=True)
+    async def stall(self) -> AsyncGenerator[Order, None]:
+        yield self.order
+        await asyncio.sleep(60)
+
+
+@pytest.mark.parametrize("is_busy", [False, True], ids=["idle", "beside a method"])
+@pytest.mark.parametrize("name", ["ship_and_fail", "ship_later"])
+async def test_write_of_a_task_that_outlives_its_turn_is_not_stored(
+    name: str, is_busy: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with ActorTestCluster([Shop]) as cluster:
+        shop = cluster.client.actor(Shop, "a")
+        await shop.note()
+        with suppress(ActorFailedError):
+            await getattr(shop, name)()
+        if is_busy:
+            with pytest.raises(ActorFailedError, match="other code has changed the state"):
+                await shop.note(pause=2)
+        await cluster.advance(2000)
+        assert await shop.note() == Order(shipped=0, notes=2)
+    assert caplog.text.count("cancelling a background task") == 1
+
+
+async def test_tasks_that_end_with_their_turn_cost_no_encodings(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with ActorTestCluster([Shop]) as cluster:
+        shop, pack, packed = cluster.client.actor(Shop, "a"), Persistent.pack, []
+        await shop.note()
+        monkeypatch.setattr(Persistent, "pack", lambda *arguments: packed.append(None) or pack(*arguments))
+        await shop.ship_and_wait()
+        assert await shop.note() == Order(shipped=2, notes=2)
+        assert len(packed) == 2
+
+
+async def test_stream_does_not_acknowledge_a_write_to_a_readers_copy() -> None:
+    async with ActorTestCluster([Shop]) as cluster:
+        shop = cluster.client.actor(Shop, "a")
+        await shop.look_up()
+        with pytest.raises(ActorFailedError, match="build indexes in on_activate"):
+            await anext(shop.ship_each())
+        assert [count async for count in shop.ship_each()] == [1]
+        assert (await shop.note()).shipped == 1
+
+
+async def test_timer_that_writes_to_a_readers_copy_fails(caplog: pytest.LogCaptureFixture) -> None:
+    async with ActorTestCluster([Shop]) as cluster:
+        shop = cluster.client.actor(Shop, "a")
+        await shop.ship_by_timer()
+        await cluster.advance(2000)
+        assert "a change through that cannot be stored" in caplog.text
+        assert await shop.note() == Order(shipped=0, notes=1)
+
+
+async def test_stalled_subscriptions_do_not_hide_a_global_cache() -> None:
+    cache = list[Order]()
+
+    class CachingShop(Shop):
+        @method(interleave=True)
+        async def fill_cache(self) -> None:
+            cache.append(self.order)
+
+        @method
+        async def ship_cached(self) -> None:
+            cache[0].shipped += 1
+
+    async with ActorTestCluster([CachingShop]) as cluster, AsyncExitStack() as streams:
+        shop = cluster.client.actor(CachingShop, "a")
+        for _ in range(5):
+            await anext(await streams.enter_async_context(aclosing(shop.stall())))
+            await shop.note()
+        await shop.fill_cache()
+        with pytest.raises(ActorFailedError, match="in an attribute or a cache"):
+            await shop.ship_cached()
