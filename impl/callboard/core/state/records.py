@@ -8,7 +8,7 @@ from enum import StrEnum
 from attrs import Factory, evolve, field, frozen
 
 from callboard.core.state.sidecar_records import SidecarNamespace
-from callboard.core.state.slot_records import HighWaterMark, HostNamespace
+from callboard.core.state.slot_records import HighWaterMark, HostNamespace, OwnedStore
 
 NAME_LENGTH_MAX = 255
 """Maximum length in characters of host names, namespaces, app IDs and actor types."""
@@ -101,6 +101,7 @@ class ReplicatedState:
         host_namespaces: The namespaces of Python hosts. No name is in both mappings.
         deleted: High-water marks of deleted namespaces, so that a recreated namespace starts above them.
         deleted_floor: The merged marks evicted from `deleted`.
+        deleted_stores: The last durable store of each namespace in `deleted` that had one, from feature level 2.
         operator_answers: Cached operator results, in log order.
         leader_service: The most recently announced leader address.
         awaiting: The name under which this new group is waiting to import a state.
@@ -126,6 +127,7 @@ class ReplicatedState:
     host_namespaces: dict[str, HostNamespace] = Factory(dict)
     deleted: dict[str, HighWaterMark] = Factory(dict)
     deleted_floor: HighWaterMark = Factory(HighWaterMark)
+    deleted_stores: dict[str, OwnedStore] = Factory(dict)
     operator_answers: tuple[OperatorResult, ...] = ()
     leader_service: LeaderService | None = None
     awaiting: str = ""
