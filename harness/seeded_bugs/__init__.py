@@ -13,6 +13,7 @@
     turns       one writer, its readers, and commits that fail
     messages    durable messages
     entries     ordered maps beside the state
+    receipts    idempotent calls
     owned       functions that own keys
     client      clients and routers
     stores      state stores and their ownership
@@ -50,6 +51,7 @@ from harness.seeded_bugs import (
     membership,
     messages,
     owned,
+    receipts,
     repetition,
     resources,
     server,
@@ -77,6 +79,7 @@ PARTS = (
     turns,
     messages,
     entries,
+    receipts,
     owned,
     client,
     stores,

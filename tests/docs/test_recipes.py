@@ -1,4 +1,4 @@
-"""Tests the guide's advice on retries, background tasks, streams, compression and the order of a deploy."""
+"""Tests the recipe for request ids, and the guide's advice on tasks, streams, compression and the order of a deploy."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import re
 import sys
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
+from pathlib import Path
 from types import ModuleType
 
 import anyio
@@ -20,7 +21,7 @@ from harness.benchmarks.deploy_order import ORDERS, measure
 from harness.cluster.postgres import PostgresServer
 from harness.tools.docs import GUIDE, extract_blocks
 
-RECIPE = "\n".join(extract_blocks(GUIDE / "retries.md"))
+RECIPE = "\n".join(extract_blocks(Path(__file__).with_name("request_id_recipe.md")))
 ACTORS = "\n".join(extract_blocks(GUIDE / "actors.md"))
 Load = Callable[[str], ModuleType]
 

@@ -27,7 +27,12 @@ ACTIONS = {
 }
 ACTIONS |= {  # modules without trace validation
     path: [name for name, each in parse_module((ROOT / path).read_text()).definitions.items() if each.actors]
-    for path in ("tla/handoff/RetainedActors.tla", "tla/handoff/MoveRule.tla", "tla/stores/DurableMessages.tla")
+    for path in (
+        "tla/handoff/RetainedActors.tla",
+        "tla/handoff/MoveRule.tla",
+        "tla/stores/DurableMessages.tla",
+        "tla/stores/Receipts.tla",
+    )
 }
 
 

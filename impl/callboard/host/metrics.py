@@ -105,6 +105,8 @@ class HostMetrics(Collector):
             made.add_metric([where], count)
         yield made
         yield CounterMetricFamily("callboard_host_call_retries", "Call attempts that were retried", calls.retried)
+        what = "Repeats of calls to idempotent and read-only methods, after a failure"
+        yield CounterMetricFamily("callboard_host_call_repeats", what, calls.repeated)
         yield from self._collect_errors()
 
     def _collect_errors(self) -> Iterable[Metric]:
@@ -219,6 +221,8 @@ def _collect_actor_types(stats: Stats) -> Iterable[Metric]:
     waits = HistogramMetricFamily("callboard_host_wait_seconds", "How long calls waited", labels=by_type)
     runs = HistogramMetricFamily("callboard_host_turn_seconds", "How long turns ran", labels=by_method)
     failed = CounterMetricFamily("callboard_host_failed_turns", "Turns that raised an exception", labels=by_method)
+    what = "Calls that got their answer from a receipt"
+    replayed = CounterMetricFamily("callboard_host_replayed_answers", what, labels=by_method)
     for kind, of_type in stats.types.items():
         active.add_metric([kind], of_type.active)
         waiting.add_metric([kind], of_type.waiting)
@@ -226,8 +230,9 @@ def _collect_actor_types(stats: Stats) -> Iterable[Metric]:
         for name, method in tuple(of_type.methods.items()):
             runs.add_metric([kind, name], method.runs.list_buckets(), method.runs.total_s)
             failed.add_metric([kind, name], method.failed)
+            replayed.add_metric([kind, name], method.replayed)
     what = "Time from sending a message until it took effect, by the sender's type"
     ages = HistogramMetricFamily("callboard_host_message_age_seconds", what, labels=by_type)
     for kind, histogram in stats.message_ages.items():
         ages.add_metric([kind], histogram.list_buckets(), histogram.total_s)
-    return active, waiting, waits, runs, failed, ages
+    return active, waiting, waits, runs, failed, replayed, ages

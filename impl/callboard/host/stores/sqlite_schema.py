@@ -8,6 +8,7 @@ from callboard.core.state.slot_records import UNFENCED
 from callboard.host.common.logs import get_logger
 from callboard.host.stores.base import generate_store_id
 from callboard.host.stores.fencing import TOKEN_REQUIRED
+from callboard.host.stores.receipts import RESERVED_END, RESERVED_FIRST
 
 log = get_logger(__name__)
 
@@ -16,6 +17,7 @@ FORMAT = 1
 NOW_MS = "CAST((julianday('now') - 2440587.5) * 86400000 AS INTEGER)"
 _NEW_FORGOTTEN = "callboard_forgotten WHERE (namespace, type, position) = (NEW.namespace, NEW.type, NEW.position)"
 FENCED_NAMESPACES = f"callboard_floor WHERE instr(owner, '{UNFENCED}') = 0"
+IS_RECEIPT = f"(key >= X'{RESERVED_FIRST.hex()}' AND key < X'{RESERVED_END.hex()}')"
 _SCHEMA = f"""
 CREATE TABLE IF NOT EXISTS callboard_store (id TEXT NOT NULL, format INTEGER NOT NULL);
 CREATE TABLE IF NOT EXISTS callboard_actor (
@@ -47,8 +49,9 @@ CREATE TABLE IF NOT EXISTS callboard_class (
 );
 CREATE TABLE IF NOT EXISTS callboard_progress (namespace TEXT PRIMARY KEY, progress INTEGER NOT NULL) WITHOUT ROWID;
 -- A deletion replaces the actor's row. As a trigger, this also works for the hosts of 1.0, which know no entries.
-CREATE TRIGGER IF NOT EXISTS callboard_deleted AFTER INSERT ON callboard_actor WHEN NEW.value IS NULL BEGIN
-    DELETE FROM callboard_entry WHERE (namespace, type, id) = (NEW.namespace, NEW.type, NEW.id);
+DROP TRIGGER IF EXISTS callboard_deleted;
+CREATE TRIGGER callboard_deleted AFTER INSERT ON callboard_actor WHEN NEW.value IS NULL BEGIN
+    DELETE FROM callboard_entry WHERE (namespace, type, id) = (NEW.namespace, NEW.type, NEW.id) AND NOT {IS_RECEIPT};
 END;
 DROP VIEW IF EXISTS callboard_fence_check;
 CREATE VIEW callboard_fence_check (namespace, type, id, fence, position) AS SELECT 0, 0, 0, 0, 0 WHERE 0;

@@ -1,0 +1,151 @@
+"""Receipts in each store: deletions, `forget_unused`, and whole calls."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from callboard.host import (
+    Actor,
+    ActorFailedError,
+    ActorKey,
+    ActorQuery,
+    Commit,
+    MemoryStore,
+    Policy,
+    PostgresStore,
+    SqliteStore,
+    StateStore,
+    StoreError,
+    VersionConflictError,
+    method,
+    persistent,
+)
+from callboard.host.common.idempotency import AnswerKind, Key
+from callboard.host.stores import sqlite_receipts
+from callboard.host.stores.entries import EntryRange
+from callboard.host.stores.receipts import FORGET_MAX, Receipt, build_rows, name_receipt
+from callboard.testing import ActorTestCluster
+from callboard.testing.cluster import NAMESPACE
+from tests.host.idempotent.accounts import HOUR, DeclinedError
+
+KEY, OTHER = ActorKey("shop", "Cart", "alice"), ActorKey("other", "Cart", "alice")
+EVERYTHING = EntryRange(b"", b"\xff", 1000)
+ALL_KINDS = pytest.mark.parametrize("kind", ["memory", "sqlite", "postgres"])
+DATABASES = pytest.mark.parametrize("kind", ["sqlite", "postgres"])
+
+
+@pytest.fixture
+def unopened(kind: str, request: pytest.FixtureRequest, tmp_path: Path) -> StateStore:
+    if kind == "postgres":
+        return PostgresStore(request.getfixturevalue("database_server").new_database())
+    return MemoryStore() if kind == "memory" else SqliteStore(tmp_path / "state.db")
+
+
+@pytest.fixture
+async def store(unopened: StateStore) -> AsyncIterator[StateStore]:
+    await unopened.open()
+    yield unopened
+    await unopened.close()
+
+
+def make_rows(key: str, expires_in_s: int) -> dict[bytes, bytes]:
+    receipt = Receipt((int(time.time()) + expires_in_s) * 1000, "add", b"", AnswerKind.RESULT, b"\x01")
+    return build_rows(name_receipt(Key(key, False)), receipt)
+
+
+async def write(store: StateStore, key: ActorKey, version: int, rows: dict[bytes, bytes], **fields: object) -> None:
+    await store.commit(Commit(key, expected_version=version, fence=0, entries=tuple(rows.items()), **fields))
+
+
+@ALL_KINDS
+async def test_deletion_spares_receipts_and_may_add_one(store: StateStore) -> None:
+    first, second = make_rows("first", 60), make_rows("second", 60)
+    neighbors = {name + b"\0sx": b"1" for name in (b"callboard", b"callboard9", b"callboardA")}
+    await write(store, KEY, 0, first | neighbors, value=b"state")
+    with pytest.raises(StoreError, match="delete=True excludes"):
+        await write(store, KEY, 1, second | neighbors, delete=True)
+    await write(store, KEY, 1, second, delete=True)
+    assert await store.read_entries(KEY, 2, EVERYTHING) == first | second
+    assert await store.list_actors(ActorQuery("shop", "Cart")) == ()
+
+
+@DATABASES
+async def test_forget_unused_removes_the_expired_receipts_of_idle_actors(store: StateStore) -> None:
+    expired, kept = make_rows("old", -120), make_rows("within the grace", -10) | make_rows("new", 60) | {b"n\0sx": b"1"}
+    for key in (KEY, OTHER):
+        await write(store, key, 0, expired | kept, value=b"state")
+    await store.forget_unused("shop")
+    assert await store.read_entries(KEY, 1, EVERYTHING) == expired | kept, "the actor is not idle"
+    assert await store.forget_unused("shop", after_ms=0) == 0
+    assert await store.read_entries(KEY, 1, EVERYTHING) == kept
+    assert await store.read_entries(OTHER, 1, EVERYTHING) == expired | kept
+
+
+@DATABASES
+@pytest.mark.parametrize("expires_in_s", [-120, 60])
+async def test_deleted_actor_is_forgotten_after_its_receipts(store: StateStore, expires_in_s: int) -> None:
+    rows = make_rows("k", expires_in_s)
+    await write(store, KEY, 0, rows, delete=True)
+    assert await store.forget_unused("shop", after_ms=0) == (expires_in_s < 0)
+    assert (await store.load(KEY, 0)).version == 1
+    assert await store.read_entries(KEY, 1, EVERYTHING) == ({} if expires_in_s < 0 else rows)
+    with pytest.raises(VersionConflictError):
+        await store.read_entries(KEY, 0, EVERYTHING)
+
+
+@DATABASES
+@pytest.mark.slow
+async def test_forget_unused_removes_more_than_one_transaction_may(store: StateStore) -> None:
+    for version in range(2):
+        rows = (make_rows(f"{version}/{number}", -120) for number in range(FORGET_MAX // 2 + 1))
+        await write(store, KEY, version, dict(row for each in rows for row in each.items()), value=b"state")
+    await store.forget_unused("shop", after_ms=0)
+    assert await store.read_entries(KEY, 2, EVERYTHING) == {}
+
+
+@pytest.mark.parametrize("kind", ["sqlite"])
+async def test_forget_unused_spares_a_key_that_was_used_again_meanwhile(store: SqliteStore) -> None:
+    old, new = make_rows("k", -120), make_rows("k", 60)
+    await write(store, KEY, 0, old, value=b"state")
+    expired = sqlite_receipts.list_expired("shop", ("", ""), ("Cart", "alice"), 0, store._connection)
+    await write(store, KEY, 1, dict.fromkeys(old) | new)
+    assert (len(expired), sqlite_receipts.remove_receipts(expired, store._connection)) == (1, 0)
+    assert await store.read_entries(KEY, 2, EVERYTHING) == new
+
+
+class Wallet(Actor):
+    cents = persistent(int)
+
+    @method(idempotent=HOUR)
+    async def add(self, cents: int) -> int:
+        self.cents += cents
+        if self.cents < 0:
+            raise DeclinedError
+        return self.cents
+
+    @method(idempotent=HOUR)
+    async def close(self) -> int:
+        await self.context.delete()
+        return self.cents
+
+
+@ALL_KINDS
+@pytest.mark.slow
+@pytest.mark.parametrize("policy", [Policy.EXCLUSIVE, Policy.EVENTUAL])
+async def test_answers_survive_a_deletion_and_a_crash(unopened: StateStore, policy: Policy) -> None:
+    async with ActorTestCluster([Wallet], hosts=3, store=unopened, policy=policy) as cluster:
+
+        def wallet(key: str) -> Wallet:
+            return cluster.client.actor(Wallet, "a", idempotency_key=key)
+
+        for _ in range(2):
+            with pytest.raises(ActorFailedError, match="DeclinedError"):
+                await wallet("declined").add(-5)
+            assert (await wallet("added").add(5), await wallet("closed").close()) == (5, 5)
+            assert await cluster.store.list_actors(ActorQuery(NAMESPACE, "Wallet")) == ()
+            await cluster.kill(cluster.owner(Wallet, "a"))
+        assert await wallet("new").add(1) == 1
