@@ -235,7 +235,8 @@ async def verify(test: LoadTest, *, zombie: bool = True) -> dict[str, int]:
     if test.long_turns:
         stats["long turns during the deploy"] = len(test.long_turns)
         stats["long turns cancelled or failed"] = sum(map(bool, test.long_turns))
-    return {**stats, "calls retried by the client": test.router._invoker.stats.retried}  # noqa: SLF001
+    client = test.router._invoker.stats  # noqa: SLF001
+    return {**stats, "calls retried by the client": client.retried, "repeats after a failure": client.repeated}
 
 
 def check_results(
@@ -278,7 +279,7 @@ def check_results(
         "calls rejected (not executed)": sum(call.outcome is Outcome.FAIL for call in calls),
         "calls failed (outcome unknown)": sum(call.outcome is Outcome.INFO for call in calls),
         "acknowledged writes lost": anomalies[Anomaly.LOST],
-        "calls executed twice": anomalies[Anomaly.REPEATED],
+        "calls applied twice": anomalies[Anomaly.REPEATED],
         "overlapping activations": int(single.verdict is Verdict.INVALID),
         "turns checked for overlap": single.stats["turns"],
         **({"stale writes rejected by fencing": rejected} if zombie else {}),

@@ -37,7 +37,7 @@ def test_correct_demo_run_passes_its_checks() -> None:
         "calls rejected (not executed)": 1,
         "calls failed (outcome unknown)": 1,
         "acknowledged writes lost": 0,
-        "calls executed twice": 0,
+        "calls applied twice": 0,
         "overlapping activations": 0,
         "turns checked for overlap": 2,
         "stale writes rejected by fencing": 1,
