@@ -144,3 +144,39 @@ async def test_stalled_subscriptions_do_not_hide_a_global_cache() -> None:
         await shop.fill_cache()
         with pytest.raises(ActorFailedError, match="in an attribute or a cache"):
             await shop.ship_cached()
+
+
+class IndexedShop(Shop):
+    async def on_activate(self) -> None:
+        assert self.index
+
+    @method
+    async def note_and_fail(self) -> None:
+        self.order.notes += 1
+        raise ValueError("declined")
+
+    @method(interleave=True)
+    async def ship_beside(self) -> None:
+        await ship(self.index["main"])
+
+    @method(interleave=True)
+    async def read_later(self) -> Order:
+        await asyncio.sleep(2)
+        return self.order
+
+
+@pytest.mark.parametrize("cause", ["note_and_fail", "ship_beside"])
+async def test_write_through_an_index_fails_while_the_activation_ends(cause: str) -> None:
+    async with ActorTestCluster([IndexedShop]) as cluster:
+        shop = cluster.client.actor(IndexedShop, "a")
+        await shop.note()
+        calls = asyncio.gather(shop.read_later(), shop.ship_beside(), return_exceptions=True)
+        await cluster.advance(100)
+        late = asyncio.ensure_future(shop.ship_beside())
+        await cluster.advance(100)
+        with pytest.raises(ActorFailedError):
+            await getattr(shop, cause)()
+        with pytest.raises(ActorFailedError, match="can only read it"):
+            await late
+        innocent, guilty = await calls
+        assert (innocent, type(guilty)) == (Order(notes=1), ActorFailedError)
