@@ -170,10 +170,8 @@ class RawBookkeeper(Actor):
 
     async def yield_each_step(self, script: int, *, is_writer: bool) -> AsyncGenerator[list[str], None]:
         with self.running(script, is_writer=is_writer) as run:
-            for number, step in enumerate(self.scripts.steps[script]):
-                # The host notices a subscription's write through a reference only before its first `await` or result.
-                is_unwatched = number > 0 and not is_writer and step == "write through reference"
-                await self.apply(run, "write" if is_unwatched else step)
+            for step in self.scripts.steps[script]:
+                await self.apply(run, step)
                 self.audit.save(run)
                 yield list(run.made)
 

@@ -10,7 +10,7 @@ from functools import cached_property
 
 import pytest
 
-from callboard.host import Actor, ActorFailedError, method, persistent
+from callboard.host import Actor, ActorFailedError, CallError, Commit, MemoryStore, method, persistent
 from callboard.host.actor.state import Persistent
 from callboard.testing import ActorTestCluster
 
@@ -180,3 +180,85 @@ async def test_write_through_an_index_fails_while_the_activation_ends(cause: str
             await late
         innocent, guilty = await calls
         assert (innocent, type(guilty)) == (Order(notes=1), ActorFailedError)
+
+
+class StreamingShop(IndexedShop):
+    batch_turns = True
+
+    @method(interleave=True)
+    async def ship_after_first(self) -> AsyncGenerator[None, None]:
+        yield
+        await ship(self.index["main"])
+        yield
+
+    @method(interleave=True)
+    async def tick(self) -> AsyncGenerator[int, None]:
+        for _ in range(4):
+            yield self.order.notes
+            await asyncio.sleep(1)
+
+    @method
+    async def note_slowly(self) -> None:
+        for _ in range(3):
+            self.order.notes += 1
+            await asyncio.sleep(1)
+
+    @method
+    async def ship_by_callback(self) -> None:
+        asyncio.get_running_loop().call_later(1, setattr, self.order, "shipped", 1)
+        self.order.notes += 1
+        await asyncio.sleep(0.9)  # the callback runs during the commit
+
+    @method
+    async def count(self) -> int:
+        return self.order.shipped
+
+
+@pytest.mark.parametrize("is_busy", [False, True], ids=["idle", "beside a method"])
+async def test_subscription_fails_if_it_writes_through_an_index_after_its_first_result(
+    is_busy: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with ActorTestCluster([StreamingShop]) as cluster:
+        shop = cluster.client.actor(StreamingShop, "a")
+        async with aclosing(shop.ship_after_first()) as stream:
+            await anext(stream)
+            if is_busy:
+                with pytest.raises(ActorFailedError, match="other code has changed the state"):
+                    await shop.note(pause=2)
+            with pytest.raises(CallError, match="can only read it"):
+                await anext(stream)
+        assert await shop.note() == Order(notes=1)
+    assert "can only read it" in caplog.text
+
+
+async def test_subscriptions_beside_an_index_share_encodings_and_are_not_blamed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def collect(stream: AsyncGenerator[int, None]) -> list[int]:
+        return [each async for each in stream]
+
+    pack, packed = Persistent.pack, []
+    monkeypatch.setattr(Persistent, "pack", lambda *arguments: packed.append(None) or pack(*arguments))
+    async with ActorTestCluster([StreamingShop]) as cluster:
+        shop = cluster.client.actor(StreamingShop, "a")
+        results = asyncio.gather(*(collect(shop.tick()) for _ in range(50)))
+        await cluster.advance(500)
+        packed.clear()
+        await shop.note_slowly()
+        assert await results == [[0, 0, 0, 0]] * 50
+        assert len(packed) < 3 * 50, "fewer than one for each result"
+        assert (await shop.note()).notes == 4
+
+
+async def test_batch_does_not_store_a_change_from_outside_a_turn() -> None:
+    class SlowStore(MemoryStore):
+        async def commit(self, commit: Commit) -> int:
+            await asyncio.sleep(0.5)
+            return await super().commit(commit)
+
+    async with ActorTestCluster([StreamingShop], store=SlowStore()) as cluster:
+        shop = cluster.client.actor(StreamingShop, "a")
+        await shop.look_up()
+        shipping = asyncio.ensure_future(shop.ship_by_callback())
+        await cluster.advance(500)
+        assert await asyncio.gather(shop.count(), shop.count(), shipping) == [0, 0, None]
