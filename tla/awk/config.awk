@@ -28,6 +28,8 @@ END {
             else if (match(rest, /^\n/)) code = code "\n"
             else if (!match(rest, /^[^(*\n]+/)) RLENGTH = 1
         } else if (match(rest, /^([]A-Za-z0-9_ \t\n=<{},!)[-]+|\(|"([^"\\\n]|\\["\\fnrt])*")/)) {
+            # TLC cannot tokenize some characters of a string either. It notices that only where it expects a value.
+            if (rest ~ /^"/ && code !~ /[={,(][ \t\n]*$/) refuse(at, "a string that is not the value of a constant")
             code = code substr(rest, 1, RLENGTH)
         } else if (!match(rest, /^\\\*[^\n]*/)) refuse(at, describe(rest))
     }

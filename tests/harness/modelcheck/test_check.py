@@ -205,6 +205,18 @@ def test_a_model_without_a_state_does_not_pass(tmp_path: Path, config: str) -> N
 
 
 @pytest.mark.slow
+def test_a_search_that_stops_early_does_not_pass(tmp_path: Path) -> None:
+    definitions = """INSTANCE TLC
+INSTANCE Naturals
+Spec == x = 0 /\\ [][x' = x + 1]_x
+Limit == TLCSet("exit", x = 2)
+Small == x < 1000000"""
+    write_model(tmp_path / "Own", definitions, "SPECIFICATION Spec CONSTRAINT Limit INVARIANT Small")
+    done = check(tmp_path, "Own.tla")
+    assert (done.returncode, "The search is incomplete" in done.stderr) == (1, True)
+
+
+@pytest.mark.slow
 def test_a_model_with_a_misspelled_constant_does_not_pass(tmp_path: Path) -> None:
     write_model(
         tmp_path / "Own", "Wait == 1\nInit == x = Wait\nNext == x' = x", "INIT Init NEXT Next CONSTANT wait = 0"
@@ -375,6 +387,19 @@ def test_check_script_reflects_spec_edits_without_needing_python(
     assert verdicts == ["invalid", "error", one_owner]
     for text in ("DurableMembership is violated", "Add Incarnations", details):
         assert text in output
+
+
+@pytest.mark.slow
+def test_a_claim_whose_check_is_not_listed_is_not_valid(tmp_path: Path) -> None:
+    verdicts, output = check_edited(
+        tmp_path,
+        ("membership/MCFailover.cfg", "INVARIANTS Linearizable", "PROPERTIES Linearizable"),
+        ("handoff/LIVEExclusiveHandoff.cfg", " Convergence", " \\* Convergence"),
+        ("Placement.cfg", "INVARIANT OneOwner", ""),
+    )
+    assert verdicts == ["error"] * 3
+    for check in ("INVARIANT LinearizableMembership", "PROPERTY Convergence", "INVARIANT OneOwner"):
+        assert f"lacks {check}." in output
 
 
 @pytest.mark.slow

@@ -37,6 +37,7 @@ UNREADABLE = {
     "open comment": (START + b" (* a (* b *)\n" + END, "line 2 has a comment that never ends"),
     "open string": (START + b'\nCONSTANT a = "b\n' + END, "line 3 has a string that does not end"),
     "unknown escape": (START + b'\nCONSTANT a = "\\d"\n' + END, "line 3 has a string that does not end"),
+    "stray string": (START + b' "bounds `x`"\n' + END, "line 2 has a string that is not the value of a constant"),
     "two deadlocks": (START + b"\nCHECK_DEADLOCK FALSE\nCHECK_DEADLOCK TRUE", "line 4 has a second CHECK_DEADLOCK"),
 }
 
