@@ -114,6 +114,15 @@ async def test_the_mix_heals_whenever_its_block_ends(seed: int, hosts: int, call
     assert acknowledged <= stored <= calls
 
 
+@pytest.mark.slow
+async def test_an_outage_of_all_hosts_includes_one_that_was_down() -> None:
+    async with ActorTestCluster([Meter], hosts=3) as cluster, cluster.faults(seed=2) as injected:
+        while (injected[-1].kind, injected[-1].target) != ("store outage", "all hosts"):
+            await cluster.advance(10)
+        assert len(cluster.hosts) == 2
+        assert [link.faults.are_active for link in cluster._store_links.values()] == [True] * 3
+
+
 async def test_an_exception_lists_the_faults_and_leaves_a_healed_cluster() -> None:
     async with ActorTestCluster([Meter], hosts=2) as cluster:
         with pytest.raises(KeyError) as raised:

@@ -187,7 +187,7 @@ class FaultMix:
     def _draw_link(self, random: Random) -> tuple[str, str, int, Injection]:
         hosts = sorted(self.cluster.hosts)
         target = random.choice([random.choice(hosts), "all hosts"])
-        hit = [target] if target in hosts else hosts
+        hit = [target] if target in hosts else sorted(self.cluster._store_links)  # a host that is down may restart
         delay_ms = random.randint(1, 2 * TIMEOUT_MS)  # on either side of the timeout
         choices: dict[str, Callable[[], Injection]] = {
             "store outage": partial(self._break_store, hit, random.choice(["away", "rejects"]), True),
