@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 
 import pytest
 
@@ -55,6 +56,21 @@ def test_a_workload_passes_only_with_its_deduplication(seed: int) -> None:
     assert len(run(check_workload(Deposits, seed=seed))) > 4
     with pytest.raises(AssertionError, match=rf"(?s)receipts.*The faults of seed {seed}:\n +0\.0 s "):
         run(check_workload(vary(deduplicates=False), seed=seed))
+
+
+@pytest.mark.parametrize(("calls", "cause"), [(0, "no step awaits a call"), (1, "ActorFailedError.*PermissionError")])
+async def test_a_workload_without_a_successful_step_fails(calls: int, cause: str) -> None:
+    async def setup(self):
+        await self.client.actor(Wallet, "w").deposit(0, deduplicates=True)
+        self.made = [0]
+
+    async def step(self, _number):
+        for _ in range(calls):
+            with suppress(ActorFailedError):
+                await self.retry(self.client.actor(Wallet, "w").reject)
+
+    with pytest.raises(AssertionError, match=rf"no call succeeded in \d+ steps: {cause}"):
+        await check_workload(vary(setup=setup, step=step), duration_ms=100)
 
 
 async def test_retry_passes_on_an_exception_of_the_application() -> None:
