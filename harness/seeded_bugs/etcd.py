@@ -11,7 +11,9 @@ from callboard.consensus.etcd_engine import client, reads, snapshots
 from callboard.consensus.etcd_engine.client import EtcdClient
 from callboard.consensus.etcd_engine.follower import LogFollower
 from callboard.consensus.etcd_engine.layout import Head, LogEntry
+from callboard.consensus.etcd_engine.proposer import EtcdProposer
 from callboard.consensus.etcd_engine.snapshots import Fence
+from callboard.consensus.interface import NotApplied
 from callboard.protos.generated import etcd_rpc_pb2 as rpc
 from harness.seeded_bugs.registry import Bug, Registrar
 
@@ -90,3 +92,15 @@ def etcd_snapshot_deletes_newer_entries(patched: pytest.MonkeyPatch) -> None:
 def etcd_rollback_goes_unnoticed(patched: pytest.MonkeyPatch) -> None:
     """Replicas serve on after etcd was restored from an old backup, with a higher revision."""
     patched.setattr(Head, "check", lambda *_: None)
+
+
+@bug("LinearizableMembership")
+def etcd_shutdown_rejects_sent_commands(patched: pytest.MonkeyPatch) -> None:
+    """A replica that stops reports the commands in flight as not applied."""
+
+    def abandon(self: EtcdProposer, why: str) -> None:
+        self.close()
+        if self._batch is not None:
+            self._batch.reject(NotApplied(why))
+
+    patched.setattr(EtcdProposer, "abandon", abandon)
