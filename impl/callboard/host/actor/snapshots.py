@@ -32,3 +32,10 @@ class Snapshot:
         if not (self.is_checked or self.is_spoiled):
             self.is_checked, self.is_spoiled = True, not self._is_unchanged(self.value)
         return not self.is_spoiled
+
+    def find_new_change(self) -> bool:
+        """Check again, as a variable may have been used. Return whether this is the first check to find a change."""
+        if self.is_spoiled:
+            return False
+        self.is_checked = False
+        return not self.is_intact()

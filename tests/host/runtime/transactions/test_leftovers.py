@@ -120,7 +120,7 @@ async def test_timer_that_writes_to_a_readers_copy_fails(caplog: pytest.LogCaptu
         shop = cluster.client.actor(Shop, "a")
         await shop.ship_by_timer()
         await cluster.advance(2000)
-        assert "a change through that cannot be stored" in caplog.text
+        assert "pass the callback a key" in caplog.text
         assert await shop.note() == Order(shipped=0, notes=1)
 
 

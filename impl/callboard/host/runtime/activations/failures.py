@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
+from callboard.host.actor.references import release_frames
 from callboard.host.actor.turn import Turn, get_current_turn
 from callboard.host.common.errors import ActorFailedError, NotOwnerError, OutcomeUnknownError
 from callboard.host.common.limits import Stats
@@ -40,6 +41,7 @@ class TurnFailures:
             The exception's message.
         """
         if isinstance(error, asyncio.CancelledError) and turn.cancelled:
+            release_frames(error)
             raise error
         if isinstance(error, GeneratorExit) and get_current_turn() is not turn:
             raise error
@@ -48,6 +50,7 @@ class TurnFailures:
             self._warnings.warn("a turn's shared commit failed", turn=turn.name, error=str(error))
         else:
             self._warnings.log_failure(turn.name, error, reaches_caller=turn.is_awaited)
+        release_frames(error)  # or a later rollback would take them for users of the state
         if isinstance(error, asyncio.CancelledError):
             return (
                 format_message(error) or "code in the actor cancelled the turn's task, or a task that the turn awaited"
