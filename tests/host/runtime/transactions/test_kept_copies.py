@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncGenerator
 from contextlib import aclosing, suppress
 from dataclasses import dataclass
+from datetime import timedelta
 from functools import partial
 
 import pytest
@@ -199,3 +200,16 @@ async def test_task_outlives_the_failure_of_a_method_that_raises_its_exception()
         with pytest.raises(ActorFailedError):
             await relay.fail()
         assert await relay.is_working()
+
+
+async def test_host_starts_its_own_timer_in_an_actor_with_readers() -> None:
+    class Keyed(Table):
+        @method(idempotent=timedelta(hours=1))
+        async def count(self) -> int:
+            return len(self.seats)
+
+    async with ActorTestCluster([Keyed]) as cluster:
+        table = cluster.client.actor(Keyed, "a")
+        await table.add()
+        async with aclosing(table.sit("")) as counts:
+            assert await anext(counts) == await table.count()
