@@ -338,6 +338,22 @@ async def test_write_through_an_index_of_a_readers_copy_is_not_acknowledged(wher
         assert await bank.read() == (99, 0)
 
 
+@pytest.mark.parametrize("has_ended", [True, False])
+async def test_write_through_a_readers_index_that_is_then_dropped_is_not_acknowledged(has_ended: bool) -> None:
+    async def build_index(actor: LazyBank) -> None:
+        assert actor.index
+        await asyncio.sleep(1)
+
+    async with ActorTestCluster([LazyBank]) as cluster:
+        bank = cluster.client.actor(LazyBank, "a")
+        reader = asyncio.ensure_future(run(bank, "beside", build_index))
+        await cluster.advance(2000 if has_ended else 500)
+        with pytest.raises(ActorFailedError, match="build indexes in on_activate"):
+            await run(bank, "write", lambda actor: withdraw(vars(actor).pop("index")["main"]))
+        await asyncio.gather(reader, return_exceptions=True)
+        assert await bank.read() == (100, 0)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("where", ["beside", "stream"])
 async def test_write_through_a_global_cache_of_a_readers_copy_is_not_acknowledged(where: str) -> None:
