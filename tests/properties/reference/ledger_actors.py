@@ -63,8 +63,11 @@ class RawBookkeeper(Actor):
             self.scripts.methods[script] = run
         try:
             yield run
-        except BaseException:
+        except BaseException as error:
             self.audit.fail(run)
+            # The host cannot tell such a reference from that of a thread which the cancelled writer has left behind.
+            is_cancelled = is_writer and not isinstance(error, Exception)
+            self.audit.may_fail |= is_cancelled and self.audit.plan.reference == "outside"
             raise
         finally:
             run.variable = None
