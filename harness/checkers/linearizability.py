@@ -3,6 +3,9 @@
 Uses Wing and Gong's algorithm with Lowe's configuration cache, key by key (P-compositionality, Horn and Kroening 2015).
 The worst case is exponential, so the verdict is unknown after a time limit. Keys are searched round-robin with growing
 budgets, so an expensive key cannot hide a violation in another.
+
+Porcupine checks the raw history independently, so that it shares no mistake in preparing the operations. This checker
+serves the simulator, and machines without Go.
 """
 
 from __future__ import annotations

@@ -7,6 +7,8 @@ checkers must detect.
 A `Schedule` starts with its name, its seed, its duration in seconds and its faults. The cluster has three replicas and
 the hosts h1 to h3, with a lease of 2.5 s, unless the schedule says otherwise. Callers use actors throughout, and all
 checkers then judge the history. `make faults ONLY=NAME` runs one scenario.
+
+A known availability defect excuses only the `failover` verdict. pytest's `xfail` would also hide violations of safety.
 """
 
 from __future__ import annotations

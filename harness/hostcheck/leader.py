@@ -1,4 +1,8 @@
-"""Replicas that act like a healthy cluster, until a case changes their attributes or sends its own messages."""
+"""Replicas that act like a healthy cluster, until a case changes their attributes or sends its own messages.
+
+Real leaders rarely produce the decisive timing. A case reports a violation only if the order of messages and one-sided
+time bounds prove it.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Runs one target's faults, with the fault suite's hosts and links and with default timeouts."""
+"""Runs one target's faults, with the fault suite's hosts and links and with default timeouts.
+
+It observes only the hosts, so the service under comparison needs no admin API.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,8 @@
 
 A quiet run has no faults, at most elections or planned membership changes. An election, host start or slot move allows
 certain kinds of wasted work for a fixed time. Any other waste is a violation.
+
+Replicas never restart in such a run, as that would excuse nearly everything. `PlannedChanges` covers restarts.
 """
 
 from __future__ import annotations

@@ -5,6 +5,9 @@ commits have been late for `COMMIT_GRACE_MIN_S`, or rejected for `REJECTION_GRAC
 it recovers after `RECOVERY_S` of timely reads or without any leader, or after `RETRY_S` under an unfit successor; each
 step-down doubles the waits. A follower whose event loop is saturated is fit, but not eligible. The engine moves
 leadership only to an eligible replica, so if all share a problem, the last one keeps leading.
+
+Resigning and abstaining for a fixed time would leave no leader when all abstain, and let a replica return while it is
+still broken.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""A host's membership across incarnations: joining, rejoining, and the table that its client routes by."""
+"""A host's membership across incarnations: joining, rejoining, and the table that its client routes by.
+
+A host rejoins by itself, because it often runs in a web server's worker, where nothing awaits `stopped()`. It does so
+even if another process has taken its name: containers that share a name would otherwise restart each other forever.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Prometheus host metrics, exported through the application's registry or a dedicated HTTP port."""
+"""Prometheus host metrics, exported through the application's registry or a dedicated HTTP port.
+
+Each web worker has its own port from a range, and so is an ordinary target. `prometheus_client`'s multiprocess mode has
+no custom collectors, and one worker that scraped the others would hide them all when it stalls.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The gRPC services for hosts (callboard.host.v1.Placement) and relays (callboard.relays.v1.Relays)."""
+"""The gRPC services for hosts (callboard.host.v1.Placement) and relays (callboard.relays.v1.Relays).
+
+A follower relays to a new leader as soon as it knows of it, because a frozen leader never ends its streams. Each term
+gets a new connection, even to the same replica, which may have returned on another machine.
+"""
 
 from __future__ import annotations
 

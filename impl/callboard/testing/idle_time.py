@@ -3,6 +3,8 @@
 When only actor, reminder and test timers are pending, the clock jumps to the next one. The jump is hidden from replicas
 and from each host's placement protocol, so leases do not age. Everything else sees the full duration. Nothing is
 skipped during a fault or while the cluster is changing.
+
+Day-long leases would avoid the renewals too, but change what happens after a fault.
 """
 # ruff: noqa: SLF001 - this module is a part of `ActorTestCluster`, and uses `Host._internals`
 

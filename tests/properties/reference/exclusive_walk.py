@@ -1,4 +1,7 @@
-"""The handoff walk: checks policy `exclusive` against the proofs' lemmas and guards, and `spec.model.exclusive`."""
+"""The handoff walk: checks policy `exclusive` against the proofs' lemmas and guards, and `spec.model.exclusive`.
+
+It is a plain seeded test. Hypothesis could shrink neither a seed nor the thousands of messages of one walk.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Compacts etcd's history. That affects every key, so by default it is skipped if other applications have any."""
+"""Compacts etcd's history. That affects every key, so by default it is skipped if other applications have any.
+
+A replica that cannot compact keeps running and reports it, since etcd may compact by itself.
+"""
 
 from __future__ import annotations
 

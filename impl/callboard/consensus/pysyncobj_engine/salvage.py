@@ -1,4 +1,8 @@
-"""Recovers the state from a stopped replica's data directory after a permanent loss of quorum."""
+"""Recovers the state from a stopped replica's data directory after a permanent loss of quorum.
+
+The result is a backup, and not a group of one replica as with etcd's `--force-new-cluster`. Its restore starts a new
+generation, so versions and fencing tokens stay unique even if the lost replicas were only partitioned.
+"""
 
 from __future__ import annotations
 

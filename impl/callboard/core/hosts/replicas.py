@@ -1,4 +1,12 @@
-"""The addresses at which hosts and routers dial replicas, and the cluster that they expect there."""
+"""The addresses at which hosts and routers dial replicas, and the cluster that they expect there.
+
+Addresses are learned only if too few were given: a complete list may lead through proxies or a NAT, where advertised
+addresses are useless.
+
+A new cluster id is adopted only from a majority of at least three configured addresses. One address may have been
+inherited by another cluster, and a cluster that was restored from ours may be a test copy. No majority is needed at
+startup, so a process can start while it reaches only one replica.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,8 @@
 
 Followers have equal shares. The leader keeps at most half as many hosts as a follower, because it also handles every
 relayed message, and is never a target. A replica redirects what exceeds its share to the followers that lack most.
+
+The replicas choose the target, because only they know the counts.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""The streams of one namespace, as its leader knows them."""
+"""The streams of one namespace, as its leader knows them.
+
+The leader listens only to an incarnation's newest connection. Hosts number their own connections, since numbers from
+the log would cost a command for each reconnect.
+"""
 
 from __future__ import annotations
 

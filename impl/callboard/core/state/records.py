@@ -1,4 +1,8 @@
-"""The records of the replicated state. All of them are immutable values that compare by content."""
+"""The records of the replicated state. All of them are immutable values that compare by content.
+
+Descriptions of hosts keep their unknown fields. Replicas of different versions therefore have identical states, and a
+new informational field needs no feature level.
+"""
 
 from __future__ import annotations
 

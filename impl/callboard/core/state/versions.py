@@ -1,4 +1,12 @@
-"""Table versions and namespace policies."""
+"""Table versions and namespace policies.
+
+Stores compare generations for equality, so that an impostor, a wrong clock or a manual edit cannot disable a store by
+setting the maximum. Lowering stored tokens instead would let a frozen host return with a higher token than its
+successors.
+
+From 2030, generations that come from the clock advance every ten seconds. Seconds would overflow SQL's signed 64-bit
+tokens in 2038, and this lasts until 2108. With a later epoch, tokens would fall below those in existing stores.
+"""
 
 from __future__ import annotations
 

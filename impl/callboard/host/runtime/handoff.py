@@ -5,6 +5,12 @@ too long, either `retain` moves all but the busy actors, or `cancel` cancels the
 expire, `cancel` comes first. Finally, `drop_slots` aborts any remaining turns once the grant has ended.
 
 Busy activations are handled immediately, and idle ones slot by slot in bounded slices.
+
+A turn that ignores cancellation does not stop the host, which would move all its other actors. If its actor is
+retained, it moves when the turn ends or the lease expires. Otherwise the slot's lease checks start to fail.
+
+Many `on_deactivate` hooks take time, so a host is not overdue while it keeps releasing slots. Skipping late hooks would
+lose what they save, and the ids of retained idle actors would fill the renewals.
 """
 
 from __future__ import annotations

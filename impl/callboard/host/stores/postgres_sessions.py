@@ -1,4 +1,8 @@
-"""Sessions with PostgreSQL, direct or through a pooler: their settings, timeouts, transactions and errors."""
+"""Sessions with PostgreSQL, direct or through a pooler: their settings, timeouts, transactions and errors.
+
+A new connection asks the server whether it accepts writes. A pooler accepts logins without its server, repeats cached
+parameters, and queues queries for a dead server just as it does under load.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Serializes sidecar orders, encoding each table version once for all streams."""
+"""Serializes sidecar orders, encoding each table version once for all streams.
+
+An entry holds only a name, an application id and a port. Dapr's entries repeat each host's types under each of its
+types, and so reach gRPC's limit of 4 MiB sooner.
+"""
 
 from __future__ import annotations
 

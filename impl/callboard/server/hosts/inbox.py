@@ -3,6 +3,9 @@
 The cost of a message is measured, because it depends on the namespace as much as on the message. For each unit of time
 that a namespace uses, it owes the event loop a rest of `REST_RATIO` units. Messages that arrive during a rest are
 queued, and their streams then take turns. Flow control at the first replica bounds the queues (see `limits`).
+
+A fixed rate would delay the reports of a large fleet after an election. Hosts split long reports, since a size limit
+that admits every valid report cannot protect the leader, and a truncated report would release slots.
 """
 
 from __future__ import annotations

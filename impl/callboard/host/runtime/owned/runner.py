@@ -1,4 +1,8 @@
-"""Runs an `owned` function once, and holds its key until it has ended."""
+"""Runs an `owned` function once, and holds its key until it has ended.
+
+A function that ignores cancellation ends its process, as Python cannot stop a task in any other way. Releasing the key
+would run it twice, and keeping it would block the move forever.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""A wall clock for reminders that ignores transient jumps."""
+"""A wall clock for reminders that ignores transient jumps.
+
+Firing a year early cannot be undone, while firing minutes late costs little. Stored times are never corrected, because
+a host that starts with its clock behind would corrupt them all.
+"""
 
 from __future__ import annotations
 
