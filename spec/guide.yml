@@ -37,7 +37,7 @@ plugins:
             docstring_style: google
             extensions: [../../harness/tools/attrs_signatures.py]
             filters: ["!^_"]
-            heading_level: 2
+            heading_level: 3
             line_length: 72
             members_order: source
             merge_init_into_class: true

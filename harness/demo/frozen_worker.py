@@ -1,6 +1,6 @@
 """Show what customers see when a worker freezes while updating a cart.
 
-Two real workers run an application from spec/guide/from-a-lock.md, built on either a Redis lock or actors.
+Two real workers run an application from spec/guide/first-steps.md, built on either a Redis lock or actors.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ async def freeze(application: str, directory: Path) -> str:
         lease = PortLease(3)
         stack.callback(lease.release)
         redis_port, *ports = lease.ports
-        for text in extract_blocks(GUIDE / "from-a-lock.md"):
+        for text in extract_blocks(GUIDE / "first-steps.md"):
             if name := NAME.match(text):
                 (directory / f"{name[1]}.py").write_text(text.replace("Redis()", f"Redis(port={redis_port})"))
         (directory / "warehouse.py").write_text(WAREHOUSE)

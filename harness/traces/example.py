@@ -1,6 +1,6 @@
 """Trace validation in one file: `python -m harness.traces.example`.
 
-Records a run of three hosts and checks it against tla/Placement.tla. See spec/guide/specification.md.
+Records a run of three hosts and checks it against tla/Placement.tla. See spec/guide/model-checking.md.
 """
 
 from __future__ import annotations

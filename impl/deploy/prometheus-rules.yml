@@ -1,5 +1,5 @@
 # Alerts for a callboard cluster. They expect Prometheus to scrape replicas in a job named callboard, and hosts
-# (HostSettings.metrics) in a job named callboard-hosts; spec/guide/troubleshooting.md has an example prometheus.yml. When an
+# (HostSettings.metrics) in a job named callboard-hosts; spec/guide/monitoring.md has an example prometheus.yml. When an
 # alert fires, run `callboard doctor` first.
 groups:
   - name: callboard

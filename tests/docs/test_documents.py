@@ -109,7 +109,7 @@ def test_quoted_model_verdicts_are_current() -> None:
 
 
 def test_quoted_fault_verdicts_are_current() -> None:
-    page = (REPOSITORY / "spec/guide/fault-injection.md").read_text()
+    page = (REPOSITORY / "spec/guide/fault-injection.md").read_text().partition("## Break your application")[0]
     assert re.findall(r"^  valid +(\w+): (.*)", page, re.MULTILINE) == [(name, MEANING[name]) for name in HEADLINE]
 
 
@@ -133,7 +133,7 @@ def names_tests(cell: str) -> bool:
 
 
 def test_the_reading_order_names_what_its_files_contain() -> None:
-    for link, description in read_rows("spec/guide/code-tour.md", "File | What it shows"):
+    for link, description in read_rows("spec/guide/one-guarantee.md", "File | What it shows"):
         text = (REPOSITORY / "spec/guide" / LINK.findall(link)[0]).read_text(encoding="utf-8")
         names = [name for name in CODE.findall(description) if not name.startswith("make ")]
         assert names, link

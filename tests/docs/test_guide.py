@@ -35,7 +35,7 @@ from tests.support.browser import PHONE, find_readability_problems, open_page
 
 GUIDE = REPOSITORY / "spec" / "guide"
 PAGES = [REPOSITORY / "README.md", *sorted(GUIDE.glob("*.md"))]
-PROGRAMS = [page for page in PAGES if extract_blocks(page) and page.name not in {"hypothesis.md", "workloads.md"}]
+PROGRAMS = [page for page in PAGES if extract_blocks(page) and page.name not in {"hypothesis.md", "fault-injection.md"}]
 """Those tutorials have tests that fail on purpose. test_tutorials.py and test_workload_page.py run them."""
 DOCUMENTS = sorted(
     path
@@ -139,7 +139,7 @@ def test_python_examples_run(
     blocks = extract_blocks(page)
     if page.name == "testing.md":
         blocks.insert(0, extract_blocks(GUIDE / "web.md")[0])
-    if page.name == "subscriptions.md":
+    if page.name == "web.md":
         load_example("game/live.py")
     for text in blocks:
         code = re.sub(r"127\.0\.0\.1:73\d\d", "127.0.0.1:0", text.replace("127.0.0.1:50005", server))
@@ -209,7 +209,7 @@ def test_site_replaces_outside_links_with_paths(tmp_path: Path) -> None:
 
 
 def test_public_api_matches_snapshot() -> None:
-    advice = "if stability.md allows this change, run `python -m harness.tools.public_api`"
+    advice = "if compatibility.md allows this change, run `python -m harness.tools.public_api`"
     assert public_names().splitlines() == LIST.read_text(encoding="utf-8").splitlines(), advice
 
 

@@ -155,7 +155,7 @@ async def test_closing_a_stream_early_frees_the_actor(load: Load) -> None:
 
 
 async def test_states_are_compressed_with_lz4(database_server: PostgresServer) -> None:
-    (statement,) = re.findall(r"^ALTER TABLE .*lz4;$", (GUIDE / "postgres.md").read_text(), re.MULTILINE)
+    (statement,) = re.findall(r"^ALTER TABLE .*lz4;$", (GUIDE / "stores.md").read_text(), re.MULTILINE)
     dsn = database_server.new_database()
     key = ActorKey(NAMESPACE, "Chat", "a")
     state = b"a long history " * 4_000

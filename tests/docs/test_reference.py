@@ -134,8 +134,8 @@ def test_every_command_and_option_is_listed() -> None:
 @pytest.mark.slow
 def test_site_renders_names_signatures_and_examples(tmp_path: Path) -> None:
     site = make(GUIDE, tmp_path / "guide").parent
-    pages = "".join(page.read_text() for page in site.glob("api-*.html"))
-    _, *parts = re.split(r'<h2 id="(callboard[\w.]+)"', pages)
+    pages = (site / "reference.html").read_text()
+    _, *parts = re.split(r'<h3 id="(callboard[\w.]+)"', pages)
     entries = dict(zip(parts[::2], parts[1::2], strict=True))
     # A member has its own heading, or is among the attributes of its class or, like `definite`, of a base class.
     for name in PUBLIC - set(re.findall(r'id="(callboard[\w.]+)"', pages)):

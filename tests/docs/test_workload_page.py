@@ -1,4 +1,4 @@
-"""Follows spec/guide/workloads.md in a directory outside the checkout, and compares the output with its quotes."""
+"""Follows the tutorial on workloads in a directory outside the checkout, and compares the output with its quotes."""
 
 from __future__ import annotations
 
@@ -16,8 +16,9 @@ from callboard.testing import ActorTestCluster
 from harness.tools.docs import GUIDE, NAME, REPOSITORY, extract_blocks
 from tests.examples.loading import load_example
 
-PAGE = GUIDE / "workloads.md"
-COMMANDS = dict(re.findall(r"^\$ (.*)\n((?:(?!\$ |```).*\n)*)", PAGE.read_text(), re.MULTILINE))
+PAGE = GUIDE / "fault-injection.md"
+TUTORIAL = PAGE.read_text().partition("## Break your application")[2]
+COMMANDS = dict(re.findall(r"^\$ (.*)\n((?:(?!\$ |```).*\n)*)", TUTORIAL, re.MULTILINE))
 
 
 @pytest.fixture

@@ -25,7 +25,7 @@ from tests.support.browser import PHONE, find_readability_problems, open_page
 
 example = load_example("chat/chat.py")
 load_example("game/live.py")  # which the guide's reader imports
-EXCERPT, READER = extract_blocks(GUIDE / "subscriptions.md")
+*_, EXCERPT, READER = extract_blocks(GUIDE / "web.md")
 WORDS = 30
 WORD_MS = 1_000
 HOUR_MS = 3_600_000

@@ -1,4 +1,4 @@
-"""Freezes a real web worker and checks the results described in spec/guide/from-a-lock.md."""
+"""Freezes a real web worker and checks the results described in spec/guide/first-steps.md."""
 
 from __future__ import annotations
 
@@ -16,4 +16,4 @@ from harness.tools.docs import GUIDE
 async def test_frozen_worker_loses_update_only_with_lock(application: str, kept: str, tmp_path: Path) -> None:
     seen = await freeze(application, tmp_path)
     assert seen.endswith(f"{{'{kept}': 1, 'cup': 1}}")
-    assert f"harness.demo.frozen_worker {application}\n{seen}" in (GUIDE / "from-a-lock.md").read_text(encoding="utf-8")
+    assert f"harness.demo.frozen_worker {application}\n{seen}" in (GUIDE / "first-steps.md").read_text(encoding="utf-8")

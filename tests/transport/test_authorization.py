@@ -1,6 +1,6 @@
 """Tests every kind of certificate against every replica and host port, and against their clients.
 
-The table in spec/guide/threats.md must match the results.
+The table in spec/guide/security.md must match the results.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ from tests.support.cart import Cart
 from tests.support.consensus.peers import Group
 from tests.support.replicas import make_host, make_report, memory_settings, run_replica, run_replica_group, until
 
-PAGE = REPOSITORY / "spec" / "guide" / "threats.md"
+PAGE = REPOSITORY / "spec" / "guide" / "security.md"
 BEGIN, END = "<!-- certificates: begin -->", "<!-- certificates: end -->"
 SHOP, HERE = "shop", "127.0.0.1"
 A, WEB = HostIdentity(SHOP, "a"), ClientIdentity(SHOP, "web")
@@ -469,7 +469,7 @@ def hello(namespace: str = SHOP) -> host_pb2.HostMessage:
 
 @pytest.mark.slow
 async def test_the_threat_model_matches_actual_access(tmp_path: Path, impostors: Impostors) -> None:
-    """Each endpoint must accept exactly the certificates that threats.md lists for it."""
+    """Each endpoint must accept exactly the certificates that security.md lists for it."""
     certifier, found, page = Certifier(tmp_path), dict[str, str](), PAGE.read_text(encoding="utf-8")
     intruders_for = cache(lambda valid: list(certifier.intruders(valid)))  # loading certificates is slow
     async with AsyncExitStack() as stack:
@@ -483,9 +483,9 @@ async def test_the_threat_model_matches_actual_access(tmp_path: Path, impostors:
                 allowed = await asyncio.gather(*map(attempt, intruders))
                 admitted = format_cell({each.kind for each, ok in zip(intruders, allowed, strict=True) if ok})
                 assert found.setdefault(action, admitted) == admitted, action
-                assert f"| {action} | {admitted} |" in page, f"threats.md lacks the row {action}: {admitted}"
+                assert f"| {action} | {admitted} |" in page, f"security.md lacks the row {action}: {admitted}"
     table = format_markdown_table(("Action", "Required certificate"), found.items())
-    assert f"{BEGIN}\n\n{table}\n\n{END}" in page, f"threats.md must contain:\n\n{table}"
+    assert f"{BEGIN}\n\n{table}\n\n{END}" in page, f"security.md must contain:\n\n{table}"
 
 
 @pytest.mark.slow

@@ -28,7 +28,7 @@ from harness.tools.documents import write_section
 
 OUTPUT = REPOSITORY / ".build" / "compare"
 PUBLISHED_RESULTS = Path(__file__).with_name("published.json")
-PUBLISHED_PAGE = REPOSITORY / "spec/guide/concepts.md"
+PUBLISHED_PAGE = REPOSITORY / "spec/guide/results.md"
 PUBLISHED_CHART = REPOSITORY / "spec/guide/pictures/compare.svg"
 
 

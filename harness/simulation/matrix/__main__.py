@@ -63,7 +63,7 @@ def main(*, only: Sequence[str], seeds: str, jobs: int, watch: int, bug: str, lo
     click.echo(textwrap.fill(f"{report.summarize(runs)} CPU time: {sum(run.cpu_s for run in runs):.0f} s.", 80))
     _write_reports(runs, Path(__file__).parent if publish else REPOSITORY / ".build" / "fault-matrix")
     if publish:
-        page = REPOSITORY / "spec/guide/guarantees.md"
+        page = REPOSITORY / "spec/guide/results.md"
         write_section(page, "<!-- fault-matrix -->", "<!-- end -->", report.summarize(runs))
     sys.exit(not is_acceptable(runs))
 

@@ -34,7 +34,7 @@ pytestmark = pytest.mark.slow
 
 KEY = ActorKey("shop", "Cart", "ada")
 OURS = StoreOwnership("ours", 0, 6000)
-GUIDE = Path(__file__).parents[3] / "spec" / "guide" / "postgres.md"
+GUIDE = Path(__file__).parents[3] / "spec" / "guide" / "stores.md"
 CHOOSE_SCHEMA, GRANT = (" ".join(block.split("```")[0].split()) for block in GUIDE.read_text().split("```sql")[1:3])
 REVOKE_WAL = "REVOKE EXECUTE ON FUNCTION pg_current_wal_lsn FROM PUBLIC"
 DISABLE_WAL = (
