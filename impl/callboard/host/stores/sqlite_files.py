@@ -15,6 +15,8 @@ from pathlib import Path
 from callboard.host.common.errors import StoreUnavailableError
 from callboard.util.portability import is_mount_point
 
+DEFAULT_FILE = "callboard-state.db"
+"""The store of a host that is given none, in its working directory."""
 _identify = attrgetter("st_ino", "st_dev")
 _creating = threading.Lock()
 """Closing any descriptor of a file releases all of the process's locks on it, so no other store may open it earlier."""

@@ -10,6 +10,10 @@ from collections.abc import Callable
 from attrs import define, field
 
 from callboard.host.runtime.reminders.steady_clock import CLOCK_CHECK_MS, SteadyClock
+from callboard.host.stores.base import Reminder
+
+KEPT_PAYLOAD_BYTES_MAX = 256
+"""The queue keeps no reminder with a larger payload, which bounds its memory."""
 
 Name = tuple[str, str, str]
 """Actor type, actor id, reminder."""
@@ -24,6 +28,7 @@ class QueueEntry:
         raised: The class name of the exception with which the actor failed the last delivery, if it did.
         lost: Consecutive attempts that were lost with their hosts.
         again: The reminder's token, if `due_ms` overrides an incorrect stored time.
+        seen: The reminder as this host has written or scanned it. It may be outdated, which its token shows.
     """
 
     name: Name
@@ -33,6 +38,7 @@ class QueueEntry:
     lost: int = 0
     again: str = ""
     raised: str = ""
+    seen: Reminder | None = None
     permit_since_s: float = 0.0
 
     def __str__(self) -> str:
@@ -68,7 +74,16 @@ class ReminderQueue:
         self._closed = False
 
     def schedule(
-        self, name: Name, slot: int, due_ms: int, *, failures: int = 0, lost: int = 0, again: str = "", raised: str = ""
+        self,
+        name: Name,
+        slot: int,
+        due_ms: int,
+        *,
+        failures: int = 0,
+        lost: int = 0,
+        again: str = "",
+        raised: str = "",
+        seen: Reminder | None = None,
     ) -> None:
         """Schedule a check at `due_ms`, if this host owns the slot and no later scan would find the reminder in time.
 
@@ -80,7 +95,9 @@ class ReminderQueue:
         is_left_to_scan = due_ms >= self._window.horizon_ms and not (failures or lost or again)
         if (name[0], slot) not in self._window.slots or is_left_to_scan:
             return
-        self.entries[name] = QueueEntry(name, due_ms, slot, failures, lost, again, raised)
+        if seen is not None and len(seen.payload) > KEPT_PAYLOAD_BYTES_MAX:
+            seen = None
+        self.entries[name] = QueueEntry(name, due_ms, slot, failures, lost, again, raised, seen)
         heapq.heappush(self._heap, (due_ms, name))
         if len(self._heap) > 2 * len(self.entries):  # most items are outdated due times, up to hours ahead
             self._heap = sorted({each for each in self._heap if not self._is_outdated(*each)})
