@@ -18,6 +18,7 @@ from callboard.host.common import pydantic_internals
 
 COMPILED_MAX = 4096
 """The size of each cache of compiled checks. An entry serves one class at one place of an annotation."""
+SCALARS = frozenset({str, int, float, bool, bytes, NoneType})
 _QUALIFIERS = ("Final", "Required", "NotRequired", "ReadOnly")
 
 
