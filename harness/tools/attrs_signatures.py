@@ -42,7 +42,7 @@ class AttrsSignatures(griffe.Extension):
 
     def on_class_members(self, *, cls: griffe.Class, **_: Any) -> None:
         """Give a public class an `__init__` with exactly its public parameters."""
-        public = (vars(host) | vars(testing)).get(cls.name)
+        public = getattr(testing, cls.name, None) or getattr(host, cls.name, None)
         if not isinstance(public, type):
             return
         if attrs.has(public):

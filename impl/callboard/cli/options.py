@@ -11,11 +11,9 @@ from pathlib import Path
 
 import click
 
-from callboard.cli.admin import AdminClient
 from callboard.cli.errors import RejectedError, UnknownError
 from callboard.cli.terminal import warn
 from callboard.cli.types import Addresses, DurationMs, Name, Text, stack_decorators
-from callboard.transport.tls import check_certificate_dates
 from callboard.util.addresses import NAMESPACE_VARIABLE, REPLICA_DEFAULT, REPLICAS_VARIABLE
 
 _WAIT = DurationMs("1ms", "1h")
@@ -23,6 +21,8 @@ _WAIT = DurationMs("1ms", "1h")
 
 def _warn_of_expiry(_context: click.Context, _option: click.Parameter, certificate: Path | None) -> Path | None:
     if certificate is not None:
+        from callboard.transport.tls import check_certificate_dates  # late, like `AdminClient`
+
         not_after_s, problems = check_certificate_dates(certificate, time.time())
         if not_after_s and problems:  # `open_channel` reports an unreadable file
             warn(f"certificate {certificate} {problems[0]}")
@@ -40,6 +40,8 @@ def _pass_admin(function: Callable[..., None]) -> Callable[..., None]:
         tls_key_file: Path | None,
         **others: object,
     ) -> None:
+        from callboard.cli.admin import AdminClient  # late, since commands that only read a store need no gRPC
+
         function(admin=AdminClient(addresses, timeout_ms, tls_ca_file, tls_cert_file, tls_key_file), **others)
 
     return command

@@ -1,4 +1,4 @@
-"""Table and JSON output for CLI commands."""
+"""Table and JSON output for CLI commands. It imports protobuf late, because those that read a store need none."""
 
 from __future__ import annotations
 
@@ -7,11 +7,9 @@ import os
 import sys
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
-from google.protobuf.json_format import MessageToDict
-from google.protobuf.message import Message
 from rich import box
 from rich.console import Console, Group
 from rich.padding import Padding
@@ -22,8 +20,12 @@ from typing_extensions import override
 from callboard.cli.errors import UnknownError
 from callboard.cli.terminal import print_json, warn
 from callboard.core.durations import format_duration_ms
-from callboard.protos.generated import admin_pb2
 from callboard.util.text import escape_unprintable
+
+if TYPE_CHECKING:
+    from google.protobuf.message import Message
+
+    from callboard.protos.generated import admin_pb2
 
 NAMES_SHOWN_MAX = 10
 
@@ -114,6 +116,8 @@ def format_names(names: Sequence[str]) -> str:
 def print_reply(reply: Message, output: str, show: Callable[[Console], None]) -> None:
     """Print a reply as JSON, or with `show` as a table."""
     if output == "json":
+        from google.protobuf.json_format import MessageToDict
+
         fields = MessageToDict(reply, preserving_proto_field_name=True, always_print_fields_with_no_presence=True)
         print_json(_unquote_numbers(fields, reply))
     else:
@@ -139,6 +143,8 @@ def _unquote_numbers(printed: Any, value: Any) -> Any:
 
     Protobuf's own option still quotes integers above 2**53, which table versions exceed after a restore.
     """
+    from google.protobuf.message import Message
+
     if isinstance(value, Message):
         return {name: _unquote_numbers(each, getattr(value, name)) for name, each in printed.items()}
     if isinstance(printed, list):

@@ -7,7 +7,6 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 import msgspec
-from google.protobuf.message import DecodeError
 
 from callboard.cli.errors import RejectedError
 from callboard.cli.printing import build_facts_table, format_timestamp, make_console
@@ -17,7 +16,6 @@ from callboard.host.stores.base import ActorKey
 from callboard.host.stores.direct import StoreReader
 from callboard.host.stores.entries import EntryKeys
 from callboard.host.stores.receipts import CALLERS_KEYS, GENERATED_KEYS, decode_receipt
-from callboard.protos.generated import actors_pb2
 from callboard.util.text import quote
 
 _SHOWN_MAX = 300
@@ -67,6 +65,11 @@ def print_receipts(page: list[dict[str, Any]], last: str | None, output: str) ->
 
 
 def _describe(stored: bytes, decode_result: Callable[[bytes], Any]) -> dict[str, Any]:
+    # Late, because `actor show` needs protobuf only for this.
+    from google.protobuf.message import DecodeError
+
+    from callboard.protos.generated import actors_pb2
+
     fields: dict[str, Any] = dict.fromkeys(("method", "expires_at_ms", "result", "error"))
     try:
         receipt = decode_receipt(stored)

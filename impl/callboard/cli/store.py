@@ -12,7 +12,6 @@ import click
 from callboard.cli.errors import RejectedError, UnknownError
 from callboard.cli.terminal import echo
 from callboard.cli.types import DurationMs
-from callboard.core.state.store_owners import is_durable
 from callboard.host.common.errors import StoreError
 from callboard.host.stores.base import generate_store_id
 from callboard.host.stores.direct import ChangeUnknownError, StoreSummary, change_store_id, summarize_store
@@ -37,6 +36,8 @@ def parse_store(_context: click.Context, _option: click.Parameter, text: str) ->
 
 
 def _check_id(_context: click.Context, _option: click.Parameter, text: str | None) -> str | None:
+    from callboard.core.state.store_owners import is_durable  # late, since `actor` needs only `parse_store`
+
     if text is not None and not (re.fullmatch(r"[\w.-]{1,100}", text, re.ASCII) and is_durable(text)):
         raise click.BadParameter(f"{text!r:.80} is not the id of a durable store, such as postgres-0123456789abcdef")
     return text
