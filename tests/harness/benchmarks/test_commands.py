@@ -8,19 +8,29 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
 from rich.progress import Progress
 
 from callboard.host import BusyError, OutcomeUnknownError
 from callboard.testing import ActorTestCluster
-from harness.benchmarks import calls, engines, hosts, slots
+from harness.benchmarks import engines, hosts, slots
 from harness.benchmarks.overload import measure as overload
 from harness.cluster.postgres import find_postgres
 from harness.cluster.processes import Cluster, ProcessError
 
 
 @pytest.mark.slow
-async def test_call_benchmark_runs(tmp_path: Path) -> None:
-    assert [table.row_count for table in await calls.measure(tmp_path, 0.1)] == [2, 2]
+def test_interface_benchmark_prints_the_selected_rows() -> None:
+    from harness.benchmarks.interfaces.__main__ import main
+
+    names = ["call/tcp/router", "result/pydantic/100B", "write/sqlite/struct/100B", "message/sqlite/1-for-1"]
+    result = CliRunner().invoke(main, ["--rounds=1", "--seconds=0", *(f"{name}$" for name in names)])
+    assert result.exit_code == 0, result.output
+    trips = {words[0]: words[-1] for words in map(str.split, result.output.splitlines()) if words and words[0] in names}
+    assert list(trips) == names
+    assert (trips["result/pydantic/100B"], trips["write/sqlite/struct/100B"]) == ("-", "1.00")
+    assert max(map(len, result.output.splitlines())) <= 80
+    assert "no row matches 'typo'" in CliRunner().invoke(main, ["typo"]).output
 
 
 @pytest.mark.slow
@@ -82,14 +92,6 @@ async def test_durable_benchmark_notices_a_wrong_count(name: str) -> None:
         await Actors(cluster.client, {}).write(workload, "0")  # as if the write had been repeated
         with pytest.raises(ProcessError, match="key 0 has the count 3 after 2 acknowledged writes"):
             await ours.verify(workload)
-
-
-@pytest.mark.slow
-async def test_message_benchmark_drains_its_backlog(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    from harness.benchmarks import messages
-
-    await messages.measure(tmp_path, pairs=2)
-    assert "200 pending messages drained" in capsys.readouterr().out
 
 
 def test_slot_benchmark_shows_deltas_smaller_than_full_tables() -> None:

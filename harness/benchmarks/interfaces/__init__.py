@@ -1,0 +1,1 @@
+"""Times every interface of the library and the commands, beside a baseline."""
