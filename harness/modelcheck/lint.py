@@ -15,7 +15,6 @@ Annotations declare who owns each variable and who performs each action::
     \* @actor: host h
     Install(h) == ...
 
-The walk begins at each definition whose name ends in Next. Modules that a module extends are read too, and checked by
 The check starts at each definition whose name ends in Next. Extended modules are read too, but checked separately.
 
 * An action may mention only its actors' variables and the network's.

@@ -222,9 +222,7 @@ class ForgetsQueuedStreams(BarrierNamespace):
             self._unchecked = {}
 
 
-@register_replacement(
-    "returned_types_get_no_unlock", "Convergence", origin="callboard 1.0.0rc4: workflows stay pending"
-)
+@register_replacement("returned_types_get_no_unlock", "Convergence")
 @define(eq=False)
 class IgnoresRevertedChanges(BarrierNamespace):
     """A sidecar whose actor types vanish and return before the next batch is not unlocked again."""

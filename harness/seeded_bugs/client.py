@@ -49,7 +49,7 @@ def retries_do_not_back_off(patched: pytest.MonkeyPatch) -> None:
     patched.setattr(Invoker, "__init__", init)
 
 
-@bug("Convergence", origin="callboard: a web worker rejected half of its users", needs=Scope.CLUSTER)
+@bug("Convergence", needs=Scope.CLUSTER)
 def removed_hosts_keep_their_table(patched: pytest.MonkeyPatch) -> None:
     """A removed host's client keeps routing by its last table."""
     patched.setattr(Membership, "_is_member", lambda self: True)
@@ -86,7 +86,7 @@ def tls_verifies_address_only(patched: pytest.MonkeyPatch) -> None:
     patched.setattr(tunnels, "check", lambda _identity, _expected: None)
 
 
-@bug("CallsStayInCluster", origin="callboard: production's writes went to staging", needs=Scope.CLUSTER)
+@bug("CallsStayInCluster", needs=Scope.CLUSTER)
 def hosts_serve_any_cluster(patched: pytest.MonkeyPatch) -> None:
     """A host accepts calls meant for another cluster's host with the same name and address."""
     patched.setattr(ActorService, "_find_cluster_mismatch", lambda *_: None)

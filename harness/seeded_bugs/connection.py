@@ -24,7 +24,7 @@ def host_stays_on_frozen_replica(patched: pytest.MonkeyPatch) -> None:
     patched.setattr(Connection, "_reply_deadline_ms", lambda _self, _stream: NEVER_MS)
 
 
-@bug("Convergence", origin="callboard c050f9a: a stalled host left a replica that had answered")
+@bug("Convergence")
 def host_stall_times_out_replica(patched: pytest.MonkeyPatch) -> None:
     """A stalled host times out its replica, although the reply is waiting to be read."""
     patched.setattr(connection, "was_stalled", lambda _due_ms, _now_ms: False)

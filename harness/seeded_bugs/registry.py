@@ -37,7 +37,7 @@ class Bug:
         properties: A detector must report one of these. Empty if the symptoms, such as logged errors or a process exit,
             correspond to no property.
         prepare: Applies the patches.
-        origin: The real-world bug report that inspired it, if any.
+        origin: Another project's bug report that inspired it, if any.
         policy: The namespace policy under which it occurs.
         needs: The smallest setup that exposes it.
     """

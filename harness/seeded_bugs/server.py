@@ -56,7 +56,7 @@ def only_newest_watch_is_updated(patched: pytest.MonkeyPatch) -> None:
     patched.setattr(Watch, "changes", changes)
 
 
-@bug("NoRetriesWithoutFaults", origin="callboard 44aa615c: hosts used up their leases when leaders changed often")
+@bug("NoRetriesWithoutFaults")
 def relays_wait_longer_for_each_leader(patched: pytest.MonkeyPatch) -> None:
     """The relay's reconnect backoff is not reset after a successful connection."""
     patched.setattr(HostSender, "used", property(lambda _: False, lambda _, __: None), raising=False)

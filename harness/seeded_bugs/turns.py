@@ -20,7 +20,7 @@ BUGS: list[Bug] = []
 bug = Registrar(BUGS)
 
 
-@bug("ReadersSeeSavepoints", needs=Scope.CLUSTER, origin="callboard 1.1.1: a reader saw half of a transfer")
+@bug("ReadersSeeSavepoints", needs=Scope.CLUSTER)
 def readers_see_unsaved_changes(patched: pytest.MonkeyPatch) -> None:
     """Interleaving methods, subscriptions and tasks read what the running method has changed so far."""
     original = Transaction._use_state
@@ -51,7 +51,7 @@ def failed_methods_keep_their_changes(patched: pytest.MonkeyPatch) -> None:
     patched.setattr(Transaction, "verify", lambda _: None)
 
 
-@bug("SeenIsStored", needs=Scope.CLUSTER, origin="callboard 1.1.1: writes through an index were acknowledged and lost")
+@bug("SeenIsStored", needs=Scope.CLUSTER)
 def undone_objects_stay_in_use(patched: pytest.MonkeyPatch) -> None:
     """An activation continues although an attribute refers to a state that a rollback has replaced."""
     patched.setattr(writers, "is_held", lambda *_: False)

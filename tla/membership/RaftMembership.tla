@@ -143,22 +143,22 @@ Init ==
 -----------------------------------------------------------------------------
 (* The steps of the log. Only those that apply entries, and crashes, change a state. *)
 
-\* @code: impl/callboard/consensus/pysyncobj_engine/guards.py::GuardedRaft._guard_campaign
+\* @code: impl/callboard/consensus/pysyncobj_engine/elections.py::ElectingRaft._guard_campaign
 \* @check: tla/check MCFailover
 \* @actor: replica r
 Timeout(r) == Log!Timeout(r) /\ UNCHANGED serviceVars
 
-\* @code: impl/callboard/consensus/pysyncobj_engine/guards.py::GuardedRaft._on_request_vote
+\* @code: impl/callboard/consensus/pysyncobj_engine/elections.py::ElectingRaft._on_request_vote
 \* @check: tla/check MCFailover
 \* @actor: replica r
 GrantVote(r, c) == Log!GrantVote(r, c) /\ UNCHANGED serviceVars
 
-\* @code: impl/callboard/consensus/pysyncobj_engine/guards.py::GuardedRaft._on_request_vote
+\* @code: impl/callboard/consensus/pysyncobj_engine/elections.py::ElectingRaft._on_request_vote
 \* @check: tla/check MCFailover
 \* @actor: replica r
 RejectVote(r, c) == Log!RejectVote(r, c) /\ UNCHANGED serviceVars
 
-\* @code: impl/callboard/consensus/pysyncobj_engine/guards.py::GuardedRaft._on_vote
+\* @code: impl/callboard/consensus/pysyncobj_engine/elections.py::ElectingRaft._on_vote
 \* @check: tla/check MCFailover
 \* @actor: replica r
 BecomeLeader(r) == Log!BecomeLeader(r) /\ UNCHANGED serviceVars

@@ -15,7 +15,7 @@ from random import Random
 from callboard.consensus.interface import EngineFailed, EngineStartError, NotApplied, ReadFailed
 from callboard.consensus.pysyncobj_engine import codec
 from callboard.consensus.pysyncobj_engine.core import Core, JoinState
-from callboard.consensus.pysyncobj_engine.guards import _PreVote
+from callboard.consensus.pysyncobj_engine.elections import _PreVote
 from callboard.consensus.pysyncobj_engine.journal import JOURNAL_FILE, Journal
 from callboard.consensus.pysyncobj_engine.options import CoreSettings
 from callboard.consensus.pysyncobj_engine.raft_library import LEADER

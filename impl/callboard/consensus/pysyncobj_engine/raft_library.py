@@ -143,7 +143,7 @@ class LibraryRaft(library.SyncObj):  # type: ignore[misc]
         self._SyncObj__raftLastApplied = max(1, journal.base.index)
         self._SyncObj__raftCommitIndex = max(self._SyncObj__raftCommitIndex, journal.base.index)
 
-    # ------------------------------------------------------------------ overridden in guards.py
+    # ------------------------------------------------------------------ overridden by the subclasses
 
     def send_message(self, node: ReplicaNode, message: dict[str, Any]) -> bool:
         """Send a library message, and return whether it was accepted."""
