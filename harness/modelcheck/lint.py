@@ -28,7 +28,7 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Hashable, Iterable, Iterator, Mapping
 from pathlib import Path
 
 import attrs
@@ -43,7 +43,19 @@ from harness.modelcheck.modules import (
     read_whole_text,
     search_path,
 )
-from harness.modelcheck.tlamodule import Definition, TlaModule, blank, find_misread_lines, parse_module
+from harness.modelcheck.tlamodule import (
+    Definition,
+    Node,
+    TlaModule,
+    blank,
+    kind_of,
+    list_children,
+    operator_of,
+    parse_module,
+    quote,
+    strip_positions,
+    walk,
+)
 from harness.modelcheck.tlc import temporal_by_name
 from harness.modelcheck.tools import TlaError, read_text
 
@@ -152,12 +164,6 @@ def _lint_checks(cfg: Cfg, module: Path, directories: list[Path]) -> Iterator[st
             yield f"TLC checks PROPERTY {name} only in initial states: list it under INVARIANT"
 
 
-def _lint_layout(text: str) -> Iterator[str]:
-    """Report definitions and variables whose layout would hide them from the other rules."""
-    for line in find_misread_lines(text):
-        yield f"cannot read `{line}`: begin a line with `Name ==`, `Name(a, b) ==` or VARIABLES; indent within a LET"
-
-
 def lint_next(own: str, whole: str) -> Iterator[str]:
     """Check that a model's next-state relation includes every action and condition of the specification's `Next`.
 
@@ -172,31 +178,33 @@ def lint_next(own: str, whole: str) -> Iterator[str]:
     Yields:
         Error messages.
     """
-    yield from _lint_layout(own)
     module, defined = parse_module(whole), parse_module(own).definitions
     roots = [name for name in defined if name.endswith("Next")][-1:]
-    for name, definition in defined.items():
-        for step in re.findall(r"\[\]\[(.*?)\]_", definition.body, re.DOTALL) if name.endswith("Spec") else ():
-            if not re.fullmatch(r"\w*Next", step.strip()):
-                yield f"{name} has the step `{' '.join(step.split())}`, which no model reads: put its actions into Next"
-            elif step.strip() in defined.keys() - roots:
-                roots.append(step.strip())
+    for name in (each for each in defined if each.endswith("Spec")):
+        boxed = (each.arguments[0] for each in walk(module.definitions[name].body) if operator_of(each) == "[]")
+        for step in (quote(each.action) for each in boxed if kind_of(each) == "subscripted_action"):
+            if not re.fullmatch(r"\w*Next", step):
+                yield f"{name} has the step `{step}`, which no model reads: put its actions into Next"
+            elif step in defined.keys() - roots:
+                roots.append(step)
     for root in roots:
         reached = _find_reachable(module, root)
-        lists = (name for name in sorted(reached) if name == root or _lists_actions(module, name))
-        copy = "\n".join(module.definitions[name].body for name in lists)
+        lists = (module.definitions[name] for name in reached if name == root or _lists_actions(module, name))
+        copied = {strip_positions(part) for each in lists for part in _split_choices(each.body, set())}
         for name, definition in module.definitions.items():
             if name in reached or name.startswith(("MC", "SIM")):  # conditions in other models are only their bounds
                 continue
             if definition.actors:
                 yield f"action {name} is not in {root}, so TLC never takes it"
-            elif name.endswith("Next") and (rest := _extract_conditions(module, definition.body, copy)).strip("() "):
-                yield f"{root} does not evaluate {name}, so TLC would ignore `{rest}` there: put it into an action"
+            elif name.endswith("Next"):
+                leaves = (part for part in _split_choices(definition.body, copied) if not _list_choices(part))
+                for rest in (quote(part) for part in leaves if not _is_plain_step(module, part)):
+                    yield f"{root} does not evaluate {name}, so TLC would ignore `{rest}` there: put it into an action"
 
 
 def _lists_actions(module: TlaModule, name: str) -> bool:
     """Return whether a definition calls actions."""
-    return any(module.definitions[callee].actors for callee, _, _ in module.find_calls(module.definitions[name].body))
+    return any(module.definitions[callee].actors for callee in module.list_callees(module.definitions[name].body))
 
 
 def _find_reachable(module: TlaModule, root: str) -> set[str]:
@@ -205,22 +213,30 @@ def _find_reachable(module: TlaModule, root: str) -> set[str]:
     while waiting:
         if (name := waiting.pop()) not in reached:
             reached.add(name)
-            waiting += [callee for callee, _, _ in module.find_calls(module.definitions[name].body)]
+            waiting += module.list_callees(module.definitions[name].body)
     return reached
 
 
-def _extract_conditions(module: TlaModule, listed: str, copy: str) -> str:
-    r"""Return what remains of `listed` after removing its disjunction of actions.
+def _list_choices(node: Node) -> list[Node]:
+    """Return the parts of a disjunction, conjunction, existential quantifier or parenthesis, and otherwise nothing."""
+    if getattr(node, "quantifier", "") == "\\E":
+        return [node.declarations, node.predicate]
+    return list_children(node) if operator_of(node) in ("\\/", "/\\") or kind_of(node) == "parentheses" else []
 
-    Lines, quantifiers (`\E h \in Hosts :`) and conjuncts (`/\ TurnsKept`) that also occur in `copy` are removed too.
-    """
-    steps = "|".join(name for name, each in module.definitions.items() if each.actors or name.endswith("Next"))
-    lines = copy.replace(" ", "").splitlines()
-    rest = "\n".join(line for line in listed.splitlines() if line.replace(" ", "") not in lines)
-    rest = re.sub(r"\\E [^:]*:", lambda found: "" if found[0].replace(" ", "") in "\n".join(lines) else found[0], rest)
-    shared = map(re.escape, re.findall(r"/\\ \w+$", copy, re.MULTILINE))
-    choices = (r"\\/", rf"\b(?:{steps})\b(?:\([\w, ]*\))?", *shared)
-    return " ".join(re.sub("|".join(choices), "", rest).split())
+
+def _split_choices(node: Node, skipped: set[Hashable]) -> Iterator[Node]:
+    """Yield a list of actions and its parts, down to the actions and conditions. Those in `skipped` are omitted."""
+    if strip_positions(node) not in skipped:
+        yield node
+        for part in _list_choices(node):
+            yield from _split_choices(part, skipped)
+
+
+def _is_plain_step(module: TlaModule, node: Node) -> bool:
+    """Return whether an expression only calls an action or a `...Next`, with names or numbers as its arguments."""
+    called = module.definitions.get(operator_of(node))
+    is_step = called is not None and (bool(called.actors) or called.name.endswith("Next"))
+    return is_step and not any(map(list_children, list_children(node)))
 
 
 def _lint_views(suite: Suite) -> Iterator[str]:
@@ -250,26 +266,20 @@ def lint_view(text: str, view: str) -> Iterator[str]:
     if view not in module.definitions:
         yield f"a config names the VIEW {view}, which is not defined"
         return
-    used, waiting, missing = set[str](), [view], dict.fromkeys(module.variables)
-    while waiting:
-        name = waiting.pop()
-        if name in used:
-            continue
-        used.add(name)
-        body = module.definitions[name].body
-        for word in re.findall(r"(?<!\.)\b\w+", body):
-            missing.pop(word, None)
-        waiting += [callee for callee, _, _ in module.find_calls(body)]
-        if re.search(r"(?<!\|)->\s*FALSE\b", body):
+    mentioned = set[str]()
+    for name in sorted(_find_reachable(module, view)):
+        nodes = list(walk(module.definitions[name].body))
+        mentioned.update(map(operator_of, nodes))
+        cases = (each for each in nodes if kind_of(each) == "cases")
+        arms = [arm for each in cases for arm in (each.other, *(case.expression for case in each.cases)) if arm]
+        if any(kind_of(arm) == "boolean_literal" and arm.value == "FALSE" for arm in arms):
             yield f"view {view}: {name} hides state unconditionally: -> FALSE"
-    if missing:
+    if missing := [variable for variable in dict.fromkeys(module.variables) if variable not in mentioned]:
         yield f"view {view} does not mention {', '.join(missing)}"
 
 
 def lint_text(text: str, name: str, extended: str = "") -> list[str]:
     """Return a module's ownership errors, prefixed with `name`. `extended` is the text of the modules it extends."""
-    if misread := [f"{name}: {fault}" for fault in _lint_layout(f"{text}\n{extended}")]:
-        return misread
     module = parse_module(f"{text}\n{extended}")
     own = text.count("\n") + 1
     faults = [f"{name}: variable {v} has no @owner" for v in module.variables if v not in module.owners]
@@ -295,9 +305,9 @@ def _find_actions(module: TlaModule, roots: list[str], own: int, faults: list[st
         if definition.actors:
             found.append(definition)
             continue
-        if re.search(r"'|\bUNCHANGED\b", definition.body):
+        if {"'", "UNCHANGED"}.intersection(map(operator_of, walk(definition.body))):
             faults.append(f"{name}:{definition.line}: action {definition.name} has no @actor")
-        waiting += [callee for callee, _, _ in module.find_calls(definition.body)]
+        waiting += module.list_callees(definition.body)
     return sorted(found, key=lambda d: d.line)
 
 
@@ -309,7 +319,7 @@ def _check_action(module: TlaModule, action: Definition) -> Iterator[tuple[int, 
     for parameter in actors.values():
         if parameter is not None and parameter not in action.parameters:
             yield action.line, f"{label}: {parameter} is not a parameter"
-    for use in _find_uses(module, action, {}, in_ghost=False, visited=()):
+    for use in _UseFinder(module, (action.name,), {}).find(action.body):
         via = "" if use.definition == action.name else f" (in {use.definition})"
         fault = _find_fault(module.owners.get(use.variable, "nobody"), actors, use)
         if fault:
@@ -332,69 +342,58 @@ def _find_fault(owner: str, actors: Mapping[str, str | None], use: Use) -> str |
     return None
 
 
-def _find_uses(
-    module: TlaModule, definition: Definition, binding: Mapping[str, str], *, in_ghost: bool, visited: tuple[str, ...]
-) -> Iterator[Use]:
-    """Yield every variable use in a definition and its callees, substituting arguments for parameters."""
-    suffix = f" of {definition.name}" if visited else ""  # distinguishes a helper's bound names from the action's
-    for start, text, ghost in _split_ghost_assignments(module, definition.body):
-        hidden = in_ghost or ghost
-        for mention in module.find_mentions(text):
-            index = mention.index
-            yield Use(
-                variable=mention.variable,
-                line=definition.line_of(start + mention.offset),
-                index=None if index is None else binding.get(index, index + suffix),
-                written=mention.written,
-                in_ghost_assignment=hidden,
-                definition=definition.name,
-            )
-        for callee, arguments, _ in module.find_calls(text):
-            if callee in visited:
-                continue
-            target = module.definitions[callee]
-            bound = {p: binding.get(a, a + suffix) for p, a in zip(target.parameters, arguments, strict=False)}
-            yield from _find_uses(module, target, bound, in_ghost=hidden, visited=(*visited, callee))
+@attrs.frozen
+class _UseFinder:
+    """Finds the uses of variables in the last definition of `path`, and in the definitions that it calls.
 
-
-def _split_ghost_assignments(module: TlaModule, body: str) -> Iterator[tuple[int, str, bool]]:
-    """Split a body into (offset, text, is the right-hand side of a ghost assignment) pieces."""
-    position = 0
-    for match in re.finditer(r"\b(\w+)'\s*(?:=|\\in\b)", body):
-        if match.start() < position or module.owners.get(match[1]) != GHOST:
-            continue
-        end = _end_of_conjunct(body, match.start())
-        yield position, body[position : match.end()], False
-        yield match.end(), body[match.end() : end], True
-        position = end
-    yield position, body[position:], False
-
-
-def _end_of_conjunct(body: str, start: int) -> int:
-    """Return the end offset of the conjunct at `start`.
-
-    It ends at the next line that is not indented past its bullet, or at a conjunction or closing bracket at its level.
+    Attributes:
+        binding: The action's expression for each parameter of that definition.
     """
-    line_start = body.rfind("\n", 0, start) + 1
-    bullet = max(body.rfind("/\\", line_start, start), body.rfind("\\/", line_start, start))
-    column = (bullet if bullet >= 0 else start) - line_start
-    depth = 0
-    position = start
-    while position < len(body):
-        if body[position] == "\n":
-            indent = re.compile(r"\n+( *)(\S*)").match(body, position)
-            if indent and len(indent[1]) <= column and depth == 0 and indent[2]:
-                return position
-        elif body[position] in "([{":
-            depth += 1
-        elif body[position] in ")]}":
-            if depth == 0:
-                return position
-            depth -= 1
-        elif body.startswith("/\\", position) and depth == 0 and "\n" not in body[start:position]:
-            return position
-        position += 1
-    return len(body)
+
+    module: TlaModule
+    path: tuple[str, ...]
+    binding: Mapping[str, str]
+    in_ghost: bool = False
+
+    def find(self, node: Node) -> Iterator[Use]:
+        """Yield the uses in an expression, except those that UNCHANGED lists."""
+        operator, children, inner = operator_of(node), list_children(node), self
+        if operator == "UNCHANGED":
+            return
+        if operator in ("=", "\\in") and operator_of(children[0]) == "'" and (name := self._variable(children[0])):
+            value = children[-1]
+            is_update = kind_of(value) == "except" and self._variable(value.function) == name
+            yield self._use(name, children.pop(0), self._index(value) if is_update else None, written=True)
+            inner = attrs.evolve(self, in_ghost=self.in_ghost or self.module.owners.get(name) == GHOST)
+        elif kind_of(node) in ("function_application", "except") and (name := self._variable(node.function)):
+            yield self._use(name, children.pop(0), self._index(node))
+        elif operator in self.module.variables:
+            yield self._use(operator, node, None)
+        elif (callee := self.module.definitions.get(operator)) and operator not in self.path:
+            binding = dict(zip(callee.parameters, map(self._resolve, children), strict=False))
+            yield from attrs.evolve(self, path=(*self.path, operator), binding=binding).find(callee.body)
+        for child in children:
+            yield from inner.find(child)
+
+    def _variable(self, node: Node) -> str | None:
+        """Return `v` if the expression is the variable `v` or `v'`."""
+        name = operator_of(node.arguments[0] if operator_of(node) == "'" else node)
+        return name if name in self.module.variables else None
+
+    def _index(self, node: Node) -> str | None:
+        """Return `h` for `v[h]` or `[v EXCEPT ![h] = ...]`, or None if the clauses have no index in common."""
+        selectors = [each.item[0] for each in node.changes] if kind_of(node) == "except" else [node.arguments]
+        indices = {self._resolve(each[0]) if isinstance(each, list) else None for each in selectors}
+        return indices.pop() if len(indices) == 1 else None
+
+    def _resolve(self, node: Node) -> str:
+        """Return an expression in the action's terms. A helper's own names must not be mistaken for the action's."""
+        text = "a computed index" if list_children(node) else operator_of(node) or getattr(node, "value", "a constant")
+        return self.binding.get(text, f"{text} of {self.path[-1]}" if len(self.path) > 1 else text)
+
+    def _use(self, variable: str, node: Node, index: str | None, *, written: bool = False) -> Use:
+        line = self.module.definitions[self.path[-1]].module_line + node.start.line
+        return Use(variable, line, index, written, self.in_ghost, self.path[-1])
 
 
 if __name__ == "__main__":  # for tla/check

@@ -1,19 +1,23 @@
-"""Extracts variables, definitions and calls from TLA+ modules. It is enough for linting, but not a full parser."""
+"""Reads the variables and definitions of TLA+ modules, and the annotations in their comments."""
 
 from __future__ import annotations
 
+import io
 import re
-from collections.abc import Iterable, Iterator, Mapping
-from functools import cached_property
+from collections.abc import Hashable, Iterator, Mapping
+from contextlib import redirect_stdout
+from functools import cache
+from typing import Any, TypeAlias
 
 import attrs
+import tla
 
-_DEFINITION = re.compile(r"(?m)^(?:LOCAL )?(\w+)(?:\(([^)]*)\))?\s*==")
-_FUNCTION = re.compile(r"(?m)^(?:LOCAL )?(\w+)\[[^\]]*\]\s*==")
-_VARIABLES = re.compile(r"(?m)^VARIABLES?\b")
-_SECTION_END = re.compile(
-    r"(?m)^(?:CONSTANTS?\b|VARIABLES?\b|ASSUME\b|THEOREM\b|INSTANCE\b|RECURSIVE\b|LOCAL\b|-{4,}|={4,}|\w+(?:\([^)]*\)|\[[^\]]*\])?\s*==)"
-)
+from harness.modelcheck.tools import TlaError
+
+Node: TypeAlias = Any
+"""A node of the `tla` package's syntax tree, which is a named tuple."""
+
+_MODULE = re.compile(r"-{4,} *MODULE +(\w+).*?={4,}", re.DOTALL)
 _OWNER = re.compile(r"\\\*.*?@owner:\s*(\w+)")
 _ACTOR = re.compile(r"\\\*.*?@actor:\s*([\w ,]+)")
 _COMMENT_OR_STRING = re.compile(r'\(\*|\\\*[^\n]*|"(?:[^"\\\n]|\\.)*"')
@@ -30,102 +34,93 @@ class Actor:
 
 @attrs.frozen
 class Definition:
-    """An operator definition. Comments and strings in `body` are replaced by spaces, which preserves offsets."""
+    """An operator definition. Lines count from 1, but those in `body` are relative to `module_line`."""
 
     name: str
     parameters: tuple[str, ...]
-    body: str
-    line: int  # of the name
-    body_line: int
-    actors: tuple[Actor, ...] = ()
-
-    def line_of(self, offset: int) -> int:
-        """Return the file's line number for an offset in the body."""
-        return self.body_line + self.body.count("\n", 0, offset)
+    body: Node
+    line: int
+    module_line: int
+    actors: tuple[Actor, ...]
 
 
 @attrs.frozen
-class Mention:
-    """An occurrence of a variable in source text."""
-
-    variable: str
-    offset: int
-    index: str | None
-    written: bool
-
-
-@attrs.frozen(slots=False)
 class TlaModule:
-    """A module's variables, their owners, and its definitions."""
+    """The variables, their owners, and the definitions of a module and those that follow it in the same text."""
 
-    lines: tuple[str, ...]
     variables: tuple[str, ...]
     owners: Mapping[str, str]
     definitions: Mapping[str, Definition]
 
-    @cached_property
-    def _variable_pattern(self) -> re.Pattern[str]:
-        return _compile_any_word(self.variables)
+    def list_callees(self, node: Node) -> list[str]:
+        """Return the definitions that an expression uses directly."""
+        return [name for name in map(operator_of, walk(node)) if name in self.definitions]
 
-    @cached_property
-    def _call_pattern(self) -> re.Pattern[str]:
-        return _compile_any_word(self.definitions)
 
-    def find_mentions(self, text: str) -> Iterator[Mention]:
-        """Yield variable occurrences, excluding record fields and operands of UNCHANGED."""
-        text = _blank_unchanged(text)
-        for match in self._variable_pattern.finditer(text):
-            after = text[match.end() :]
-            before = text[: match.start()].rstrip()
-            if re.match(r"\s*==", after) or (
-                before.endswith(("[", ",")) and re.match(r"\s*(?:\|->|:(?![>=:]))", after)
-            ):
-                continue  # a field of a record, a LET, or a set of records
-            if before.endswith(".") and not before.endswith(".."):
-                continue
-            written = re.match(r"'\s*(?:=(?!>)|\\in\b)", after) is not None
-            yield Mention(match[0], match.start(), _parse_index(match[0], after.removeprefix("'")), written)
+def quote(node: Node) -> str:
+    """Return an expression, or a list of them, as text on one line."""
+    return ", ".join(map(quote, node)) if isinstance(node, list) else " ".join(tla.pformat_ast(node).split())
 
-    def find_calls(self, text: str) -> Iterator[tuple[str, tuple[str, ...], int]]:
-        """Yield (name, arguments, offset) for each use of this module's operators."""
-        text = _blank_unchanged(text)
-        for match in self._call_pattern.finditer(text):
-            if text[: match.start()].endswith((".", "!")) and not text[: match.start()].endswith(".."):
-                continue
-            if text[: match.start()].rstrip().endswith(("[", ",")) and re.match(r"\s*\|->", text[match.end() :]):
-                continue  # a field of a record
-            yield match[0], _parse_arguments(text, match.end()), match.start()
+
+def strip_positions(node: Node) -> Hashable:
+    """Return a value that is equal for equal expressions, wherever they stand."""
+    if not isinstance(node, tuple | list):
+        return str(node)
+    return tuple(map(strip_positions, node[:-2] if kind_of(node) else node))
+
+
+def kind_of(node: Node) -> str:
+    """Return the kind of a node, such as `except`, or "" for the strings and lists that hold a node's parts."""
+    return node.symbol.value if hasattr(node, "symbol") else ""
+
+
+def operator_of(node: Node) -> str:
+    """Return the name or operator that a node applies, or "" if it applies none."""
+    return getattr(node, "operator", "")
+
+
+def list_children(node: Node) -> list[Node]:
+    """Return the expressions directly inside a node. In `I!Name(a)`, `Name` is another module's, and omitted."""
+    if kind_of(node) == "subexpression_reference":
+        return [node.items[0], *(each for item in node.items[1:] for each in list_children(item))]
+    parts = node if isinstance(node, tuple | list) else ()
+    return [each for part in parts for each in ([part] if kind_of(part) else list_children(part))]
+
+
+def walk(node: Node) -> Iterator[Node]:
+    """Yield a node and all that it contains, except the operands of UNCHANGED."""
+    yield node
+    for child in list_children(node) if operator_of(node) != "UNCHANGED" else ():
+        yield from walk(child)
 
 
 def parse_module(text: str) -> TlaModule:
-    """Parse a module's text."""
-    clean = blank(text)
-    variables, owners = _read_variables(text, clean)
-    names = [*_DEFINITION.finditer(clean), *_FUNCTION.finditer(clean)]
+    """Parse the text of one or more modules. Raises TlaError if the parser rejects one."""
+    text = text.expandtabs()
+    lines, code = text.split("\n"), blank(text, strings=False)
+    variables: list[str] = []
+    owners: dict[str, str] = {}
     definitions: dict[str, Definition] = {}
-    for match in sorted(names, key=lambda m: m.start()):
-        end = _SECTION_END.search(clean, match.end())
-        parameters = match[2] if match.re is _DEFINITION else None
-        definitions[match[1]] = Definition(
-            name=match[1],
-            parameters=tuple(p.strip() for p in (parameters or "").split(",") if p.strip()),
-            body=clean[match.end() : end.start() if end else len(clean)],
-            line=clean.count("\n", 0, match.start()) + 1,
-            body_line=clean.count("\n", 0, match.end()) + 1,
-            actors=_actors_above(text, match.start()),
-        )
-    return TlaModule(tuple(text.splitlines()), variables, owners, definitions)
+    for found in _MODULE.finditer(code):
+        first = code.count("\n", 0, found.start())
+        for unit in _parse_units(found[1], found[0]):
+            if kind_of(unit) == "variables":
+                variables += map(operator_of, unit.names)
+                owners |= _read_owners(unit, lines[first:])
+            elif kind_of(unit) == "operator_definition":
+                parameters, line = tuple(map(operator_of, unit.arity or ())), first + unit.start.line
+                actors = _read_actors(lines[:line])
+                definitions[unit.name] = Definition(unit.name, parameters, unit.definiens, line + 1, first + 1, actors)
+    return TlaModule(tuple(variables), owners, definitions)
 
 
-def find_misread_lines(text: str) -> Iterator[str]:
-    """Yield lines whose declarations `parse_module` would miss, or mistake for top-level ones inside a LET."""
-    clean, depth = blank(text), 0
-    read = {match.end() for pattern in (_DEFINITION, _FUNCTION, _VARIABLES) for match in pattern.finditer(clean)}
-    for match in re.finditer(r"\b(?:LET|IN|VARIABLES?)\b|(?<!=)==(?!=)", clean):
-        if match[0] in ("LET", "IN"):
-            depth += 1 if match[0] == "LET" else -1
-        elif (match.end() in read) != (depth == 0):
-            yield text.split("\n")[clean.count("\n", 0, match.start())].strip()
+@cache
+def _parse_units(name: str, code: str) -> list[Node]:
+    try:
+        with redirect_stdout(io.StringIO()):  # after an error, the parser prints its stacks
+            return tla.parse(code).units or []
+    except ValueError as error:
+        raise TlaError(f"the linter cannot parse {name}.tla: {str(error).splitlines()[0]}") from None
 
 
 def blank(text: str, *, strings: bool = True) -> str:
@@ -142,100 +137,25 @@ def blank(text: str, *, strings: bool = True) -> str:
     return "".join(parts) + text[end:]
 
 
-def _read_variables(text: str, clean: str) -> tuple[tuple[str, ...], dict[str, str]]:
-    variables: list[str] = []
-    owners: dict[str, str] = {}
-    for match in _VARIABLES.finditer(clean):
-        section_end = _SECTION_END.search(clean, match.end())
-        end = section_end.start() if section_end else len(clean)
-        current: str | None = None
-        for raw, line in zip(text[match.end() : end].split("\n"), clean[match.end() : end].split("\n"), strict=True):
-            names = re.findall(r"\w+", line)
-            owner = _OWNER.search(raw)
-            if owner and not names:
-                current = owner[1]
-            for name in names:
-                variables.append(name)
-                holder = owner[1] if owner else current
-                if holder:
-                    owners[name] = holder
-    return tuple(variables), owners
+def _read_owners(declaration: Node, lines: list[str]) -> dict[str, str]:
+    """Read each variable's @owner from its own line, or else from the last line above that has no variable."""
+    owners, current = {}, None
+    for number in range(declaration.start.line, declaration.end.line + 1):
+        names = [operator_of(name) for name in declaration.names if name.start.line == number]
+        found = _OWNER.search(lines[number])
+        if not names:
+            current = found or current
+        elif owner := found or current:
+            owners |= dict.fromkeys(names, owner[1])
+    return owners
 
 
-def _actors_above(text: str, start: int) -> tuple[Actor, ...]:
-    """Parse the @actor annotation in the comments directly above a definition."""
-    for line in reversed(text[:start].split("\n")[:-1]):
+def _read_actors(above: list[str]) -> tuple[Actor, ...]:
+    """Parse the @actor annotation in the comments that end the given lines."""
+    for line in reversed(above):
         if not line.strip().startswith(("\\*", "(*")):
-            return ()
-        match = _ACTOR.search(line)
-        if match:
-            words = [part.split() for part in match[1].split(",") if part.strip()]
+            break
+        if found := _ACTOR.search(line):
+            words = [part.split() for part in found[1].split(",") if part.strip()]
             return tuple(Actor(w[0], w[1] if len(w) > 1 else None) for w in words)
-    return ()
-
-
-def _compile_any_word(names: Iterable[str]) -> re.Pattern[str]:
-    words = sorted(names, key=len, reverse=True)
-    return re.compile(rf"(?<![\w@])(?:{'|'.join(map(re.escape, words))})(?!\w)") if words else re.compile(r"(?!)")
-
-
-def _blank_unchanged(text: str) -> str:
-    """Replace UNCHANGED expressions with spaces."""
-
-    def spaces(match: re.Match[str]) -> str:
-        return re.sub(r"[^\n]", " ", match[0])
-
-    return re.sub(r"\bUNCHANGED\s*(?:<<[^>]*>>|\w+)", spaces, text)
-
-
-def _parse_index(variable: str, rest: str) -> str | None:
-    """Return `h` for `v[h]`, `v[h].x` or `v' = [v EXCEPT ![h] = ...]`, or None if `v` is not indexed."""
-    direct = re.match(r"\s*\[\s*(\w+)\s*[\],]", rest)
-    if direct:
-        return direct[1]
-    updated = re.match(r"\s*EXCEPT\s*(.*)", rest, re.DOTALL)
-    if updated:
-        return _common_index(updated[1])
-    assigned = re.match(rf"\s*=\s*\[\s*{variable}\s+EXCEPT\s*(.*)", rest, re.DOTALL)
-    if assigned:
-        return _common_index(assigned[1])
-    return None
-
-
-def _common_index(text: str) -> str | None:
-    """Return the index shared by all top-level `![i]` clauses of an EXCEPT, or None if they differ."""
-    depth = 0
-    indices: set[str] = set()
-    for match in re.finditer(r"!\s*\[\s*([^\],]*?)\s*[\],]|[\[({]|[\])}]", text):
-        if match[1] is not None:
-            if depth == 0:
-                indices.add(match[1])
-            if match[0].endswith(","):
-                depth += 1
-        elif match[0] in "[({":
-            depth += 1
-        else:
-            depth -= 1
-            if depth < 0:
-                break
-    return indices.pop() if len(indices) == 1 else None
-
-
-def _parse_arguments(text: str, position: int) -> tuple[str, ...]:
-    match = re.compile(r"\s*\(").match(text, position)
-    if not match:
-        return ()
-    depth, start, arguments = 0, match.end(), []
-    for here in range(match.end(), len(text)):
-        letter = text[here]
-        if letter in "([{" or text.startswith("<<", here):
-            depth += 1
-        elif letter in ")]}" or text.startswith(">>", here):
-            if depth == 0:
-                arguments.append(text[start:here].strip())
-                return tuple(arguments)
-            depth -= 1
-        elif letter == "," and depth == 0:
-            arguments.append(text[start:here].strip())
-            start = here + 1
     return ()

@@ -11,6 +11,7 @@ from harness.modelcheck.cfgfile import parse_cfg
 from harness.modelcheck.lint import lint_model, lint_next, lint_text, lint_view
 from harness.modelcheck.modules import read_module, read_whole_text, replace_once
 from harness.modelcheck.tlamodule import blank, parse_module
+from harness.modelcheck.tools import TlaError
 
 GOOD = r"""
 ---- MODULE Good ----
@@ -70,21 +71,26 @@ def test_valid_module_has_no_lint_errors() -> None:
 
 
 @pytest.mark.parametrize(
-    "hidden",
+    ("definition", "use"),
     [
-        "  Peek == table",
-        "a ++ b == table",
-        "a \\prec b == table",
-        "One == 1  Peek == table",
-        "Peek(Op(_)) == Op(table)",
-        "Peek == LET\none == 1 IN table",
-        "  VARIABLE secret",
+        ("  Peek == table", "Peek"),
+        ("a ++ b == table", "1 ++ 2"),
+        ("One == 1  Peek == table", "Peek"),
+        ("Peek(Op(_)) == Op(table)", "Peek(Len)"),
+        ("Peek == LET\none == 1 IN table", "Peek"),
+        ("Peek[i \\in {1}] ==\ttable", "Peek[1]"),
     ],
 )
-def test_unparsable_definition_is_reported(hidden: str) -> None:
-    text = GOOD.replace("Init ==", f"{hidden}\nInit ==")
-    for (fault,) in (lint_text(text, "Good.tla"), lint_text(GOOD, "Good.tla", hidden), lint_next(text, text)):
-        assert f"cannot read `{hidden.splitlines()[-1].strip()}`" in fault
+def test_layout_does_not_hide_a_definition(definition: str, use: str) -> None:
+    text = GOOD.replace("Init ==", f"{definition}\nInit ==").replace("installed[h] < 2", f"installed[h] < {use}")
+    (fault,) = lint_text(text, "Good.tla")
+    assert "action Install of host mentions table" in fault
+
+
+def test_unparsable_module_is_reported(capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(TlaError, match=r"cannot parse Good\.tla"):
+        lint_edited("Init ==", "Init == ==")
+    assert not capsys.readouterr().out
 
 
 def test_definitions_in_a_let_may_be_indented_or_infix() -> None:
@@ -165,14 +171,10 @@ def test_an_action_that_was_taken_out_of_next_is_reported() -> None:
 @pytest.mark.parametrize(
     ("old", "new", "ignored"),
     [
-        (r"\/ Admit(h) \/", r"\/ (Admit(h) /\ h # 1) \/", r"( /\ h # 1)"),
-        (r"\/ Admit(h) \/", r"\/ Admit(h + 1) \/", "(h + 1)"),
-        ("Hosts :\n           \\/ SendRenewal", "tombs :\n           \\/ SendRenewal", r"\E h \in tombs :"),
-        (
-            "Hosts :\n           \\/ SendRenewal",
-            "Hosts \\ {1} :\n           \\/ SendRenewal",
-            r"\E h \in Hosts \ {1} :",
-        ),
+        (r"\/ Admit(h) \/", r"\/ (Admit(h) /\ h # 1) \/", "h # 1"),
+        (r"\/ Admit(h) \/", r"\/ Admit(h + 1) \/", "Admit(h + 1)"),
+        ("Hosts :\n           \\/ SendRenewal", "tombs :\n           \\/ SendRenewal", r"h \in tombs"),
+        ("Hosts :\n           \\/ SendRenewal", "Hosts \\ {1} :\n           \\/ SendRenewal", r"h \in Hosts \ {1}"),
     ],
 )
 def test_ignored_condition_in_next_is_reported(old: str, new: str, ignored: str) -> None:
@@ -198,7 +200,7 @@ def test_condition_in_spec_next_that_the_model_lacks_is_reported() -> None:
         read_whole_text(path), "\nNext ==\n    \\/ \\E i \\in Incarnations", "\nNext ==\n \\E i \\in members"
     )
     (fault,) = lint_next(read_module(path), changed)
-    assert r"`\E i \in members :`" in fault
+    assert r"`i \in members`" in fault
 
 
 def test_a_step_outside_next_is_reported() -> None:
@@ -281,5 +283,5 @@ def test_end_marker_in_comment_is_ignored(tmp_path: Path) -> None:
 
 
 def test_operator_search_covers_function_domains_but_not_field_names() -> None:
-    module = parse_module("Peers == {}\nField == 0\n")
-    assert [name for name, *_ in module.find_calls(r"[Field |-> [j \in Peers |-> 0]]")] == ["Peers"]
+    module = parse_module(r"---- MODULE M ---- Peers == {} Field == 0 Use == [Field |-> [j \in Peers |-> 0]] ====")
+    assert module.list_callees(module.definitions["Use"].body) == ["Peers"]
