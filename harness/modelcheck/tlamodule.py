@@ -139,7 +139,7 @@ def blank(text: str, *, strings: bool = True) -> str:
 
 def _read_owners(declaration: Node, lines: list[str]) -> dict[str, str]:
     """Read each variable's @owner from its own line, or else from the last line above that has no variable."""
-    owners, current = {}, None
+    owners, current = dict[str, str](), None
     for number in range(declaration.start.line, declaration.end.line + 1):
         names = [operator_of(name) for name in declaration.names if name.start.line == number]
         found = _OWNER.search(lines[number])

@@ -238,7 +238,9 @@ class _Channel:
             if etcd.links.reachable(self.member.name, self.client):
                 etcd.later(fate.response_s, finish, fate.error or response)
 
-        def arrive():
+        def arrive(store=etcd.store):
+            if etcd.store is not store:
+                return  # a restore restarts etcd, which ends its connections
             if fate.runs:
                 etcd.handle(self.client, self.member, request, respond)
             else:
