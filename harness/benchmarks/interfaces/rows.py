@@ -205,6 +205,7 @@ async def testing_cluster(_: World, work: str) -> Trial:
 async def lookup(world: World) -> Trial:
     """Client.owner of a new id. Baseline: a BLAKE2 hash of that id."""
     client = (await world.host("sqlite")).client
+    await client.actor(Echo, "0").echo(b"")  # waits for the table
 
     async def repeat(function: Callable[[str], object]) -> None:
         for _ in range(1000):
@@ -395,8 +396,9 @@ async def scan(world: World, store: str, what: str) -> Trial:
 @rows("message/{}/{}-for-{}", STORES, [1], [1])
 async def message(world: World, store: str, count: int, receivers: int) -> Trial:
     """Each message, sent and delivered, for this many actors. Baseline: a job table, with a commit for each job."""
-    sender = (await world.host(store)).client.actor(Worker, "sender")
-    ours = partial(_deliver, count, partial(sender.tell, count, receivers, sends=True))
+    client = (await world.host(store)).client
+    send = partial(client.actor(Worker, "sender").tell, count, receivers, sends=True)
+    ours = partial(_deliver, count, send, client.actor(Worker, f"receiver-{receivers - 1}"))
     return Trial(ours, partial((await world.database(store)).run_jobs, count), count)
 
 
@@ -406,16 +408,14 @@ async def reminder(world: World, store: str, count: int, actors: int) -> Trial:
     """Each reminder, set and delivered, for this many actors. Baseline: a job table, with a commit for each job."""
     client = (await world.host(store)).client
     workers = [client.actor(Worker, f"alarm-{number}") for number in range(actors)]
-
-    async def remind() -> None:
-        await asyncio.gather(*(each.remind(count // actors) for each in workers))
-        await Worker.countdown.done.wait()
-        await asyncio.gather(*(each.put(0) for each in workers))  # waits for the last commits
-
-    return Trial(partial(_deliver, count, remind), partial((await world.database(store)).run_jobs, count), count)
+    ours = partial(
+        _deliver, count, lambda: asyncio.gather(*(each.remind(count // actors) for each in workers)), workers[-1]
+    )
+    return Trial(ours, partial((await world.database(store)).run_jobs, count), count)
 
 
-async def _deliver(count: int, begin: Operation) -> None:
+async def _deliver(count: int, begin: Operation, last: Worker) -> None:
     Worker.countdown = Countdown(count)
     await begin()
     await Worker.countdown.done.wait()
+    await last.put(0)  # changes nothing, but waits for the actor's commit

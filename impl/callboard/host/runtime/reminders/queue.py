@@ -107,7 +107,9 @@ class ReminderQueue:
     def put_back(self, entry: QueueEntry) -> None:
         """Schedule an entry again that `pop_due` has returned."""
         counts = {"failures": entry.failures, "lost": entry.lost}
-        self.schedule(entry.name, entry.slot, entry.due_ms, again=entry.again, raised=entry.raised, **counts)
+        self.schedule(
+            entry.name, entry.slot, entry.due_ms, again=entry.again, raised=entry.raised, seen=entry.seen, **counts
+        )
 
     def has_due(self) -> bool:
         """Return whether a reminder has become due and is still waiting for its delivery."""
