@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from itertools import pairwise
-
 from attrs import evolve
 
 from callboard.core.hosts.leader_events import RenewalReceived, StateChanged
@@ -53,9 +51,7 @@ def test_handoff_view_lists_awaited_owners() -> None:
     released = driver.protocol.views.list_handoffs(driver.now_ms)
     assert released[0].givers == (PreviousOwner(first, "a", "released", 0),)
     assert isinstance(released[0], PendingHandoff)
-    whole = [slot for each in found for slot in range(each.first, each.first + each.count)]
-    assert whole == list_pending_slots(driver)
-    assert all(one.first + one.count < other.first for one, other in pairwise(found)), "adjacent runs were not merged"
+    assert [each.slots for each in found] == [list_pending_slots(driver)]
     driver.new_leader()
     assert {each.waited_ms for each in driver.protocol.views.list_handoffs(driver.now_ms + 30)} == {30}
 
@@ -80,7 +76,7 @@ def test_handoff_view_groups_slots_by_awaited_hosts() -> None:
     namespace = evolve(driver.namespace, tables={"cart": table}, grants={"cart": grants})
     driver.event(StateChanged(namespace, driver.state.epoch))
     found = driver.protocol.views.list_handoffs(driver.now_ms)
-    names = [(each.first, each.count, each.since, [giver.name for giver in each.givers]) for each in found]
+    names = [(each.slots[0], each.count, each.since, [giver.name for giver in each.givers]) for each in found]
     assert names == [(0, 2, 5, ["a"]), (2, 3, 5, ["b"]), (5, 1, 5, ["a", "b"]), (7, 1, 6, [""]), (9, 1, 1, [""])]
     assert found[-1].givers == (PreviousOwner(77, "", "not heard", None),)
 
@@ -94,7 +90,7 @@ def test_handoff_view_lists_retained_actors() -> None:
     version = driver.namespace.version.wire
     renewal = Renewal(number=2, incarnation=first, connection=1, epoch=1, version=version, taken=taken, retained=busy)
     driver.event(RenewalReceived(1, renewal))
-    found = {each.first: each for each in driver.protocol.views.list_handoffs(driver.now_ms)}
+    found = {each.slots[0]: each for each in driver.protocol.views.list_handoffs(driver.now_ms)}
     assert found[held].givers == (PreviousOwner(first, "a", "draining", OVERDUE_MS),)
     assert not found[held].is_served
     assert found[released[0]].givers == (PreviousOwner(first, "a", "finishing turns", None, ("ada", "bob")),)

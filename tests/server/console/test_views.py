@@ -68,7 +68,7 @@ async def test_console_history_lists_each_change_once() -> None:
 
 async def test_waiting_slots_are_listed_per_actor_type() -> None:
     namespace = (await start_leader("a")).state.host_namespaces["first"]
-    namespace, waiting = evolve(namespace, grants={}), [PendingHandoff("Cart", 3, 2, 1, 1, 0, ())]
+    namespace, waiting = evolve(namespace, grants={}), [PendingHandoff(["Cart"], [3, 4], 1, 1, 0, ())]
     assert [view._render_table(namespace, kind, waiting)["waiting"] for kind in ("Cart", "Lamp")] == [[3, 4], []]
 
 

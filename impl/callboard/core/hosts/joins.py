@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from itertools import islice
 
 from attrs import define, field
@@ -37,6 +37,9 @@ class Joins:
 
     def __len__(self) -> int:
         return len(self._waiting)
+
+    def __iter__(self) -> Iterator[HostRecord]:
+        return (host for host, _ in self._waiting.values())
 
     def add(self, host: HostRecord, stream_id: int) -> int | None:
         """Queue a join request, and return the stream that it displaces, if any."""
@@ -94,7 +97,12 @@ class Joins:
         return (host.name, host.process) in self._former
 
     def next_batch(
-        self, room: EntryBudget, removed: Collection[tuple[str, str]], *, is_delayed: bool = False
+        self,
+        room: EntryBudget,
+        removed: Collection[tuple[str, str]],
+        admits: Callable[[HostRecord], bool] = lambda _: True,
+        *,
+        is_delayed: bool = False,
     ) -> tuple[HostRecord, ...]:
         """Return the hosts for the next batch. Report its outcome with `on_committed` or `on_rejected`.
 
@@ -105,13 +113,14 @@ class Joins:
             room: The space left in the command.
             removed: The names and tokens of the processes that the command removes. They are skipped, because `apply`
                 would add them back as new incarnations.
+            admits: Returns False for a host that must keep waiting.
             is_delayed: Whether all hosts must keep waiting.
         """
-        waiting = (each for each in self._waiting.values() if (each[0].name, each[0].process) not in removed)
+        waiting = (host for host in self if (host.name, host.process) not in removed and admits(host))
         count = 1 if self._individual_retries else self.items_max
         if is_delayed or (removed and self._was_rejected):
             count = 0
-        hosts = room.take(host for host, _ in islice(waiting, count))
+        hosts = room.take(islice(waiting, count))
         self._in_flight = tuple(self._waiting[host.name] for host in hosts)
         return hosts
 
