@@ -219,6 +219,22 @@ SCENARIOS = (
         "Calls take effect but lose their replies, hosts freeze and crash, and leaders crash and are cut off",
     ),
     Schedule(
+        "idempotent-calls-on-postgres",
+        35,
+        40,
+        (
+            on("network", "store_outage", "all", 0.5, 3, mode="lost_replies"),
+            on("hosts", "kill", "h1", 7, 2),
+            on("network", "one_way", "c1", 13, 3, drop="inbound"),
+            on("hosts", "pause", "h2", 18, 5),
+            on("network", "store_outage", "h3", 26, 5, mode="late_writes"),
+            on("network", "resets", "host", 35, 4, pause_ms=500),
+        ),
+        "Commits and replies are lost, and hosts and callers crash: each call takes effect once, as its answer says",
+        store="postgres",
+        has_idempotent_calls=True,
+    ),
+    Schedule(
         "postgres-outages",
         32,
         26,
@@ -401,6 +417,14 @@ CONTROLS = (
         for bug, finding in (
             ("messages_of_a_turn_are_reversed", "received"),
             ("messages_cannot_send_messages", "add up"),
+        )
+    ),
+    *(
+        evolve(control(bug, ("idempotent_calls",), 8), has_idempotent_calls=True, store="postgres", finding=finding)
+        for bug, finding in (
+            ("receipts_are_not_looked_up", "is doubled"),
+            ("exceptions_leave_no_receipt", "was declined"),
+            ("receipts_are_swept_early", "is doubled"),
         )
     ),
     control("saves_are_dropped", ("saves",), 2),

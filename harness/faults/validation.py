@@ -52,13 +52,16 @@ def _check_cluster(schedule: Schedule) -> None:
         raise ValueError(f"{given} does not apply to policy barrier, whose sidecars run no actors")
     if schedule.has_transfers and schedule.policy is not Policy.EXCLUSIVE:
         raise ValueError(f"has_transfers is true, but policy {schedule.policy} has no messages")
+    if schedule.has_idempotent_calls and schedule.policy is Policy.BARRIER:
+        raise ValueError("has_idempotent_calls is true, but the sidecars of policy barrier run no actors")
     if schedule.application:
-        if schedule.has_transfers or not accepts_application(schedule):
-            raise ValueError("application needs policy exclusive, and excludes has_transfers, web_server and bug")
+        if any(schedule.workloads.values()) or not accepts_application(schedule):
+            excluded = ", ".join([*schedule.workloads, "web_server"])
+            raise ValueError(f"application needs policy exclusive, and excludes {excluded} and bug")
         check_loads(schedule.application)
     for field in ("expect", "require"):
         for name in getattr(schedule, field):
-            _check_choice(field, name, list_checkers(schedule.policy, has_transfers=schedule.has_transfers))
+            _check_choice(field, name, list_checkers(schedule.policy, **schedule.workloads))
     if schedule.finding and not schedule.expect:
         raise ValueError(f"finding {schedule.finding!r} needs a checker in expect")
 

@@ -90,6 +90,7 @@ class Totals:
             "goals": {goal: rare[goal] for goal in list_goals(embedded=self.embedded)},
             "never met": [goal for goal in list_goals(embedded=self.embedded) if not rare[goal]],
             "messages": sum(each.messages for each in results),
+            "idempotent calls": dict(_sum(each.idempotent_calls for each in results)),
             "owner_changes": sum(each.owner_changes for each in results),
             "leader_changes": sum(each.leader_changes for each in results),
             "settled_ms": {"p50": settled[len(settled) // 2], "max": settled[-1]} if settled else {},

@@ -79,6 +79,8 @@ class Plan:
     """Set if `NoRetriesWithoutFaults` has to hold."""
     has_transfers: bool = False
     """Whether accounts also pay each other with durable messages. Needs policy `exclusive`."""
+    has_idempotent_calls: bool = False
+    """Whether callers also append to logbooks with an idempotent method."""
 
 
 QUICK = HandoffSettings(
@@ -191,7 +193,7 @@ THEMES: dict[str, tuple[str, ...]] = {
 def draw(seed: int, *, embedded: bool = False) -> Plan:
     """Generate the plan for a seed. Without `embedded`, every fifth seed is a quiet run."""
     plan = _draw_cluster(seed, embedded=embedded)
-    return evolve(plan, has_transfers=plan.policy is Policy.EXCLUSIVE)
+    return evolve(plan, has_transfers=plan.policy is Policy.EXCLUSIVE, has_idempotent_calls=not plan.quiet)
 
 
 def _draw_cluster(seed: int, *, embedded: bool) -> Plan:

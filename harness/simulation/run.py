@@ -17,6 +17,7 @@ from callboard.core.state.versions import Policy
 from callboard.host.runtime.reminders.steady_clock import CLOCK_CHECK_MS, JUMP_DELAY_MS
 from callboard.host.stores.base import is_message
 from callboard.testing.shared_log import SharedLog
+from harness.checkers.appends import count_calls, list_violations
 from harness.checkers.history import Outcome, Phase
 from harness.checkers.transfers import check_transfers, list_entry_problems
 from harness.checkers.verdict import Verdict
@@ -73,6 +74,7 @@ class Result:
     settled_ms: int = 0
     messages: int = 0
     """Number of durable messages."""
+    idempotent_calls: dict[str, int] = field(factory=dict)
     owner_changes: int = 0
     """Number of slot moves."""
     leader_changes: int = 0
@@ -187,6 +189,8 @@ class Run:
         await self._deliver_reminders()
         if self.plan.has_transfers:
             await self._check_transfers()
+        if self.plan.has_idempotent_calls:
+            await self._check_appends()
         await check_nothing_left(world)
         gc.collect()  # asyncio reports unretrieved exceptions of tasks in reference cycles only when they are collected
         for host, incarnation in there.items():
@@ -217,6 +221,12 @@ class Run:
         self.messages = result.stats["messages"]
         if result.verdict is Verdict.INVALID:
             raise PropertyViolation("MessagesApplyOnce", "\n".join(result.explanation))
+
+    async def _check_appends(self) -> None:
+        world, router = self.world, self.world.routers[0]
+        await _run_in(router, world.appends.finish(router.router.client, world.store, self.plan.namespace))
+        if violations := list_violations(world.recorder.history()):
+            raise violations[0]
 
     async def _read_all(self) -> None:
         """Stop the workload, then read every list and mark. Each list read must succeed on the first try."""
@@ -363,6 +373,7 @@ class Run:
             undecided=self.undecided,
             settled_ms=self.settled_ms,
             messages=self.messages,
+            idempotent_calls=count_calls(history),
             owner_changes=self.world.checker.owner_changes,
             leader_changes=max(0, self.world.checker.state.epoch - 1),
             simulated_s=self.world.now_s(),

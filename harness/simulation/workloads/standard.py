@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Coroutine
 from random import Random
 from typing import Any, ClassVar
@@ -22,7 +23,14 @@ class StandardWorld(World):
 
     def call_actors(self, client: Client, random: Random, wanted: Callable[[], bool]) -> Coroutine[Any, Any, None]:
         """See `World`."""
-        return Caller(self, client, random).call_while(wanted)
+        caller = Caller(self, client, random)
+
+        async def call_and_append() -> None:
+            async with asyncio.TaskGroup() as callers:
+                callers.create_task(caller.call_while(wanted))
+                callers.create_task(self.appends.call_while(wanted, client, random))
+
+        return call_and_append() if self.plan.has_idempotent_calls else caller.call_while(wanted)
 
     def operate(self, random: Random) -> Coroutine[Any, Any, None]:
         """See `World`."""

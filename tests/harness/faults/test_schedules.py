@@ -167,7 +167,8 @@ def test_generated_schedules_start_with_leader_fault() -> None:
 
 
 def test_each_checker_has_a_schedule_that_must_make_it_fail() -> None:
-    checkers = {name for policy in Policy for name in list_checkers(policy, has_transfers=True)} - {"exactly_one"}
+    workloads = {"has_transfers": True, "has_idempotent_calls": True}
+    checkers = {name for policy in Policy for name in list_checkers(policy, **workloads)} - {"exactly_one"}
     assert checkers <= {checker for control in CONTROLS for checker in control.expect}
 
 

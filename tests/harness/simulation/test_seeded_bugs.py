@@ -34,6 +34,7 @@ BUSY = evolve(IDLE, callers=2, think_ms=(5, 100))
 LONG = evolve(BUSY, long_percent=50, resist_percent=0)
 """Half of the turns are long."""
 TRANSFERS = evolve(IDLE, has_transfers=True)
+APPENDS = evolve(IDLE, has_idempotent_calls=True)
 SIDECARS = evolve(IDLE, sidecars=3)
 EMBEDDED = evolve(
     IDLE, embedded=CoreSettings(election_min_ms=400, election_max_ms=800, heartbeat_ms=100, fallback_ms=1000)
@@ -319,6 +320,10 @@ def find_failing_seed(expected: str, plan: Plan, first: int) -> int:
             "MessagesApplyOnce: the balances add up to [0-9]",
             evolve(TRANSFERS, duration_ms=20_000),
         ),
+        # -- idempotent calls
+        catching("receipts_are_not_looked_up", "CallsApplyOnce: token .* is doubled", APPENDS),
+        catching("exceptions_leave_no_receipt", "AnswersAreTrue: token .* was declined", APPENDS),
+        catching("receipts_are_swept_early", "CallsApplyOnce: token .* is doubled", APPENDS),
         # -- entries
         catching("rollbacks_keep_entries", "EntriesFollowState", evolve(TRANSFERS, duration_ms=20_000)),
         catching(
