@@ -52,6 +52,8 @@ class Leader:
     ) -> None:
         self.settings, self._log, self._fail = settings, log, fail
         self.cluster_id, self.epoch, self.fence, self.view = "first", 5, 100, empty_view(4)
+        self.actor_type = ACTOR_TYPE
+        """The one type in the tables. A case may change it before the host joins."""
         self.session, self.host = Session(), Incarnation(PEER.incarnation, pb.Hello())
         self.incarnations: dict[str, Incarnation] = {}
         self.offers: dict[int, Grant] = {}
@@ -108,7 +110,8 @@ class Leader:
     def make_span(self, slot: int, **changes: Any) -> HeldSpan:
         """Return a grant with a new token. Unless it comes from `grant`, the host must not accept it."""
         self.fence += 1
-        return evolve(HeldSpan(ACTOR_TYPE, slot, 1, self.view.tables[ACTOR_TYPE].since[slot], self.fence), **changes)
+        since = self.view.tables[self.actor_type].since[slot]
+        return evolve(HeldSpan(self.actor_type, slot, 1, since, self.fence), **changes)
 
     def push(self, *spans: HeldSpan, **changes: Any) -> None:
         """Send a Grants message."""
@@ -124,7 +127,7 @@ class Leader:
         """Create a table that moves these slots, and return its delta without sending it."""
         before, version, hello = self.view, self.view.version + 2, self.host.hello  # versions may skip numbers
         blank = (0,) * (1 << before.slot_bits)
-        table = before.tables.get(ACTOR_TYPE, SlotTable(blank, blank))
+        table = before.tables.get(self.actor_type, SlotTable(blank, blank))
         owners, since = list(table.owners), list(table.since)
         for slot in slots:
             owners[slot], since[slot] = owner, version
@@ -132,7 +135,9 @@ class Leader:
                 grant.moved_at = version
         own = HostEntry(self.host.number, hello.name, hello.host.address, tuple(sorted(hello.host.labels.items())))
         hosts = {each.incarnation: each for each in ([PEER] if self.host.is_removed else [PEER, own])}
-        self.view = make_view(version, before.slot_bits, hosts, {ACTOR_TYPE: SlotTable(tuple(owners), tuple(since))})
+        self.view = make_view(
+            version, before.slot_bits, hosts, {self.actor_type: SlotTable(tuple(owners), tuple(since))}
+        )
         return convert.encode_delta(diff(before, self.view))
 
     def snapshot(self) -> pb.TableDelta:
@@ -233,7 +238,9 @@ class Leader:
         if (renewal.incarnation, renewal.connection) != (host.number, host.hello.connection):
             raise ValueError(f"a renewal needs incarnation {host.number} and connection {host.hello.connection}")
         spans: list[HeldSpan | SlotRun] = [*renewal.taken, *renewal.dropped, *renewal.requests]
-        if any(each.actor_type != ACTOR_TYPE or each.first + each.count > 1 << self.view.slot_bits for each in spans):
+        if any(
+            each.actor_type != self.actor_type or each.first + each.count > 1 << self.view.slot_bits for each in spans
+        ):
             raise ValueError("a renewal names a slot that does not exist")
         if renewal.parts_before != len(parts) or (not is_part and (parts or renewal.parts_after)):
             raise ValueError("the parts of a report must be consecutive `renewal_part`s")

@@ -3,8 +3,9 @@
 import asyncio
 import time
 from contextlib import suppress
+from datetime import timedelta
 
-from callboard.host import Actor, Host, MemoryStore, method, run
+from callboard.host import Actor, Host, MemoryStore, method, persistent, run
 
 running: list[str] = []
 
@@ -33,9 +34,23 @@ class Sleeper(Actor):
         return {"fence": fence, "first_fence": self.first_fence, "running": others}
 
 
+class Adder(Sleeper):
+    """The actor for the cases of idempotent calls, which are optional."""
+
+    total = persistent(int)
+
+    @method(idempotent=timedelta(hours=1))
+    async def add(self, amount: int) -> int:
+        """Add to the total and return it, but raise ValueError if that would be negative."""
+        self.total += amount
+        if self.total < 0:
+            raise ValueError(self.total)
+        return self.total
+
+
 async def main() -> None:
     """Serve until SIGTERM. `Host` reads the environment itself."""
-    async with Host(actors=[Sleeper], name="python", store=MemoryStore()) as host:
+    async with Host(actors=[Sleeper, Adder], name="python", store=MemoryStore()) as host:
         await host.serve_until_signal()
 
 

@@ -29,7 +29,7 @@ from callboard.protos.generated.host_pb2 import Settings
 from callboard.transport import Code, ConnectFailure, ServerLimits, StatusError, StreamCall
 from callboard.transport.grpc_transport import GrpcTransport
 from harness.cluster.processes import HOST, PortLease
-from harness.hostcheck.leader import ACTOR_TYPE, NAMESPACE, Leader
+from harness.hostcheck.leader import NAMESPACE, Leader
 from harness.hostcheck.safety import DRIFT, ROUNDING_S, Result, Violation, forbid
 
 ACTORS = "/callboard.actors.v1.Actors/"
@@ -112,7 +112,10 @@ class Call:
     slot: int
     begins_s: float
     ends_s: float
+    method: str
     result: Result | None = None
+    answer: tuple[int, bytes] | None = None
+    """Instead of `result`, for a call to `add`."""
     failure: pb.Failure | None = None
 
     @property
@@ -120,7 +123,7 @@ class Call:
         """How the call ended: "a result", the kind of its failure, or "no reply". Empty until then."""
         if self.failure is not None:
             return pb.Failure.Kind.Name(self.failure.kind)
-        return "a result" if self.result else "no reply" if self.stream.status else ""
+        return "a result" if self.result or self.answer else "no reply" if self.stream.status else ""
 
 
 class Trial:
@@ -342,9 +345,13 @@ class Trial:
             self._log("host", f"{call.actor}: {call.outcome} {reply.failure.text}")
             return
         try:
+            if call.method == "add":
+                call.answer = msgspec.msgpack.decode(reply.result, type=tuple[int, bytes])
+                self._log("host", f"{call.actor}: {call.answer}")
+                return
             call.result = result = msgspec.msgpack.decode(reply.result, type=Result, strict=False)
         except msgspec.DecodeError as error:
-            raise ValueError(f"the result of `sleep`, {reply.result[:60]!r}: {error}") from None
+            raise ValueError(f"the result of `{call.method}`, {reply.result[:60]!r}: {error}") from None
         self._log("host", f"{call.actor}: {result}")
         hosts = (each for each in self.leader.incarnations.values() if (call.slot, result.fence) in each.grants)
         next(hosts, self.leader.host).check_result(call.actor, call.slot, result, call.begins_s, call.ends_s)
@@ -352,19 +359,23 @@ class Trial:
     def actor(self, slot: int, name: str = "a") -> str:
         """Return the ID of an actor in this slot."""
         ids = (f"slot{slot}-{name}{i}" for i in itertools.count())
-        return next(each for each in ids if slot_of(ACTOR_TYPE, each, self.leader.view.slot_bits) == slot)
+        actor_type, slot_bits = self.leader.actor_type, self.leader.view.slot_bits
+        return next(each for each in ids if slot_of(actor_type, each, slot_bits) == slot)
 
     async def call(
         self, slot: int, ms: int = 0, *, name: str = "a", mode: str = "plain", on: Stream | None = None, **extra: Any
     ) -> Call:
-        """Send a call, by default on a new stream. `extra` sets fields of its request."""
+        """Call `sleep`, by default on a new stream. `extra` sets fields of the request; `arguments` is not encoded."""
         stream, actor = on or await self.open(), self.actor(slot, name)
+        method, arguments = extra.pop("method", "sleep"), extra.pop("arguments", {"ms": ms, "mode": mode})
         number, now_s = len(stream.calls) + 1, monotonic()
-        stream.calls[number] = Call(stream, actor, slot, now_s, now_s + max(0, ms / 1000 * (1 - DRIFT) - ROUNDING_S))
-        fields: dict[str, Any] = {"actor_type": ACTOR_TYPE, "method": "sleep", "timeout_ms": 2 * FOREVER_MS} | extra
-        arguments = msgspec.msgpack.encode({"ms": ms, "mode": mode})
-        self._log("caller", f"{actor}: sleep({ms=}, {mode=}) {extra or ''}")
-        request = pb.InvokeRequest(actor_id=actor, number=number, arguments=arguments, **fields)
+        ends_s = now_s + max(0, ms / 1000 * (1 - DRIFT) - ROUNDING_S)
+        stream.calls[number] = Call(stream, actor, slot, now_s, ends_s, method)
+        fields: dict[str, Any] = {"actor_type": self.leader.actor_type, "method": method, "timeout_ms": 2 * FOREVER_MS}
+        fields |= extra
+        shown = ", ".join(f"{parameter}={value!r}" for parameter, value in arguments.items())
+        self._log("caller", f"{actor}: {method}({shown}) {extra or ''}")
+        request = pb.InvokeRequest(actor_id=actor, number=number, arguments=msgspec.msgpack.encode(arguments), **fields)
         await self.write(stream, calls=[request.SerializeToString()])
         return stream.calls[number]
 

@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 from functools import partial
+from typing import Any
 
+import msgspec
 import pytest
 
+from callboard.host.actor.definition import Method
 from callboard.host.common.errors import ActorFailedError
+from callboard.host.common.idempotency import KEY_ARGUMENT, decode_parts
 from callboard.host.runtime.activations.activation import SWEEP_TIMER
 from callboard.host.runtime.transactions.receipts import _Recent
 from callboard.host.runtime.turns.keyed_calls import KeyedCall, _Sweeper
@@ -41,3 +45,15 @@ def receipts_are_swept_early(patched: pytest.MonkeyPatch) -> None:
         self._start_timer(self._activation, SWEEP_TIMER, partial(self._sweep, TIME_MAX_MS), 1_000, None)
 
     patched.setattr(_Sweeper, "_schedule", schedule)
+
+
+@bug("CallsApplyOnce", needs=Scope.CLUSTER)
+def keys_are_ignored(patched: pytest.MonkeyPatch) -> None:
+    """A host runs a call without its key if the method is not idempotent."""
+    decode = Method.decode_arguments
+
+    def decode_without_key(self: Method, payload: bytes) -> dict[str, Any]:
+        parts = {name: each for name, each in decode_parts(payload).items() if self.keep_ms or name != KEY_ARGUMENT}
+        return decode(self, msgspec.msgpack.encode(parts))
+
+    patched.setattr(Method, "decode_arguments", decode_without_key)

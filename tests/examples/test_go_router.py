@@ -46,12 +46,16 @@ class Caller:
         self.process = process
         self.counts: dict[str, int] = defaultdict(int)
 
-    async def add(self, actor_id: str) -> dict[str, Any]:
+    async def call(self, actor_id: str, added: str = "t", **key: str) -> dict[str, Any]:
         assert self.process.stdin is not None
         assert self.process.stdout is not None
-        call = {"type": "Counter", "id": actor_id, "method": "add", "arguments": {"token": "t"}}
+        call = {"type": "Counter", "id": actor_id, "method": "add", "arguments": {"token": added}, **key}
         self.process.stdin.write(json.dumps(call).encode() + b"\n")
         reply: dict[str, Any] = json.loads(await self.process.stdout.readline())
+        return reply
+
+    async def add(self, actor_id: str, **key: str) -> dict[str, Any]:
+        reply = await self.call(actor_id, **key)
         self.counts[actor_id] += 1
         assert reply.get("result") == self.counts[actor_id], reply
         return reply
@@ -95,6 +99,7 @@ async def call_through_join_and_crash(binary: Path, directory: Path) -> None:
         stack.callback(process.stdin.close)
         caller = Caller(process)
         await caller.call_until_settled(reference, hosts=1)
+        answers = {each: (await caller.add(each, key="k"))["result"] for each in ACTORS}
 
         hosts[1].start()
         await caller.call_until_settled(reference, hosts=2)
@@ -102,6 +107,10 @@ async def call_through_join_and_crash(binary: Path, directory: Path) -> None:
         (await cluster.leader()).kill()  # an election may have happened since the router started
         hosts[2].start()  # only a new leader can announce this host
         await caller.call_until_settled(reference, hosts=3)
+
+        # Most actors have moved since they answered the key.
+        assert {each: (await caller.call(each, key="k"))["result"] for each in ACTORS} == answers
+        assert "other arguments" in (await caller.call(ACTORS[0], "another token", key="k"))["error"]
     assert process.returncode == 0
 
 

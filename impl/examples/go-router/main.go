@@ -7,6 +7,7 @@ import (
 	"flag"
 	"fmt"
 	"log"
+	"maps"
 	"os"
 	"reflect"
 	"regexp"
@@ -52,8 +53,8 @@ func encodeNumber(enc *msgpack.Encoder, v reflect.Value) error {
 
 func callLine(router *Router, line string, deadline time.Time) (*Answer, error) {
 	call := struct {
-		Type, ID, Method string
-		Arguments        map[string]any
+		Type, ID, Method, Key string
+		Arguments             map[string]any
 	}{Arguments: map[string]any{}} // the host requires a map, even an empty one
 	dec := json.NewDecoder(strings.NewReader(line))
 	dec.UseNumber()
@@ -65,9 +66,15 @@ func callLine(router *Router, line string, deadline time.Time) (*Answer, error) 
 	} else if call.Type == "" || call.ID == "" || call.Method == "" {
 		return nil, fmt.Errorf("type %q, id %q, method %q: none may be empty", call.Type, call.ID, call.Method)
 	}
+	if call.Key != "" {
+		arguments := map[string]any{"-key": []any{call.Key, false}}
+		maps.Copy(arguments, call.Arguments)
+		call.Arguments = arguments
+	}
 	data, err := msgpack.Marshal(call.Arguments)
 	if err != nil {
 		return nil, err
 	}
-	return router.Call(&pb.InvokeRequest{ActorType: call.Type, ActorId: call.ID, Method: call.Method, Arguments: data}, deadline)
+	req := &pb.InvokeRequest{ActorType: call.Type, ActorId: call.ID, Method: call.Method, Arguments: data}
+	return router.Call(req, call.Key != "", deadline)
 }

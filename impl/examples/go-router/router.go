@@ -112,8 +112,10 @@ func (r *Router) update(u *hostpb.WatchUpdate) error {
 	return nil
 }
 
-// Call runs req at most once: it retries only attempts that certainly did not run.
-func (r *Router) Call(req *pb.InvokeRequest, deadline time.Time) (*Answer, error) {
+// Call lets req take effect at most once. It retries attempts that certainly did not run. If the arguments have an
+// idempotency key, it also repeats those of unknown outcome.
+func (r *Router) Call(req *pb.InvokeRequest, hasKey bool, deadline time.Time) (*Answer, error) {
+	inDoubt := map[string]bool{} // the hosts that may have run a repeated attempt
 	for answer, pause := new(Answer), 40*time.Millisecond; ; pause = min(2*pause, 500*time.Millisecond) {
 		waiter, err := r.send(proto.CloneOf(req), deadline, answer)
 		retry := status.Code(err) != codes.InvalidArgument && status.Code(err) != codes.PermissionDenied
@@ -122,22 +124,53 @@ func (r *Router) Call(req *pb.InvokeRequest, deadline time.Time) (*Answer, error
 			case reply := <-waiter:
 				f := reply.GetFailure()
 				if f == nil {
-					if err := msgpack.Unmarshal(reply.GetResult(), &answer.Result); err != nil {
+					result := reply.GetResult()
+					if hasKey {
+						if result, err = openAnswer(result); err != nil {
+							return nil, err
+						}
+					}
+					if err := msgpack.Unmarshal(result, &answer.Result); err != nil {
 						return nil, fmt.Errorf("the call ran, but: %w", err)
 					}
 					return answer, nil
 				}
 				err = fmt.Errorf("%v: %s", f.Kind, f.Text)
 				retry = f.Kind == pb.Failure_NOT_OWNER || f.Kind == pb.Failure_NOT_SERVED
+				if hasKey && f.Kind == pb.Failure_UNKNOWN_OUTCOME {
+					inDoubt[answer.Host] = true
+					retry = len(inDoubt) < 2 // the call may be what crashes them
+				}
 			case <-time.After(time.Until(deadline)):
 				return nil, fmt.Errorf("UNKNOWN_OUTCOME: no reply from %s before the deadline", answer.Host)
 			}
 		}
 		if !retry || time.Until(deadline) < pause+50*time.Millisecond {
+			if len(inDoubt) > 0 {
+				err = fmt.Errorf("UNKNOWN_OUTCOME: an attempt may have run, and the last one failed with %w", err)
+			}
 			return nil, err
 		}
 		time.Sleep(pause/2 + rand.N(pause/2))
 	}
+}
+
+// openAnswer returns the encoded result in the answer to a call with a key, or else its error.
+func openAnswer(data []byte) ([]byte, error) {
+	var answer struct {
+		Kind    uint64
+		Payload []byte
+	}
+	err, f := msgpack.Unmarshal(data, &answer), new(pb.Failure)
+	switch {
+	case err == nil && answer.Kind == 0:
+		return answer.Payload, nil
+	case err == nil && answer.Kind == 1 && proto.Unmarshal(answer.Payload, f) == nil:
+		return nil, fmt.Errorf("%v: %s", f.Kind, f.Text)
+	case err == nil && answer.Kind == 2:
+		return nil, fmt.Errorf("the key was used with another method or other arguments")
+	}
+	return nil, fmt.Errorf("UNKNOWN_OUTCOME: the answer has an unknown format")
 }
 
 // send writes req to the actor's owner without blocking. An error means that req was never written.

@@ -58,6 +58,13 @@ async def test_key_lasts_as_declared_and_then_expires(bank: Bank) -> None:
 
 
 @pytest.mark.slow
+async def test_idle_actor_does_not_keep_scanning(bank: Bank) -> None:
+    await bank.account("k").add(5)
+    await bank.advance(590_000)
+    assert bank.store.reads <= 2
+
+
+@pytest.mark.slow
 async def test_expired_keys_of_an_idle_actor_go_after_its_next_call_with_a_key(bank: Bank) -> None:
     await bank.account("k").add(5)
     await bank.advance(4_000_000)
