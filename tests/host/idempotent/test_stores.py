@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -71,6 +72,33 @@ async def test_deletion_spares_receipts_and_may_add_one(store: StateStore) -> No
     await write(store, KEY, 1, second, delete=True)
     assert await store.read_entries(KEY, 2, EVERYTHING) == first | second
     assert await store.list_actors(ActorQuery("shop", "Cart")) == ()
+
+
+@ALL_KINDS
+async def test_concurrent_commits_store_only_their_own_rows(store: StateStore) -> None:
+    keys = [ActorKey("shop", "Cart", str(number)) for number in range(30)]
+    await asyncio.gather(*(write(store, key, 0, {b"old": b"1", b"kept": b"2"}, value=b"first") for key in keys))
+    rows = [{b"old": b"x" * n, **make_rows(f"k{n}", 60)} if n % 3 else {} for n in range(len(keys))]
+    commits = (write(store, key, 1 if n % 5 else 7, rows[n], value=b"s" * n) for n, key in enumerate(keys))
+    outcomes = await asyncio.gather(*commits, return_exceptions=True)
+    for n, key in enumerate(keys):
+        version, value, added = (2, b"s" * n, rows[n]) if n % 5 else (1, b"first", {})
+        assert isinstance(outcomes[n], VersionConflictError) == (version == 1)
+        assert (await store.load(key, 0)).value == value
+        assert await store.read_entries(key, version, EVERYTHING) == {b"old": b"1", b"kept": b"2", **added}
+
+
+@pytest.mark.parametrize("kind", ["postgres"])
+async def test_commit_fails_if_a_trigger_drops_its_receipt(store: PostgresStore) -> None:
+    await write(store, KEY, 0, {}, value=b"first")
+    async with store._sessions.borrow() as session:
+        await session.execute(
+            "CREATE FUNCTION skip() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END';"
+            "CREATE TRIGGER skip BEFORE INSERT ON callboard_entry FOR EACH ROW EXECUTE FUNCTION skip()"
+        )
+    with pytest.raises(StoreError, match="affected 0 rows"):
+        await write(store, KEY, 1, make_rows("k", 60), value=b"second")
+    assert (await store.load(KEY, 0)).value == b"first"
 
 
 @DATABASES
