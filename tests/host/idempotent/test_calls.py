@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from datetime import timedelta
+from typing import Any
 
 import msgspec
 import pytest
@@ -14,12 +15,16 @@ from callboard.host import (
     Actor,
     ActorFailedError,
     BadCallError,
+    CallError,
     KeyReusedError,
+    OutcomeUnknownError,
     RetryLaterError,
     SaveFailedError,
     method,
     persistent,
 )
+from callboard.host.actor.definition import Method
+from callboard.host.common.idempotency import KEY_ARGUMENT
 from callboard.testing import ActorTestCluster
 from tests.host.idempotent.accounts import HOUR, RUNS, Account, Bank, DeclinedError, script
 
@@ -238,6 +243,28 @@ async def test_deploy_that_adds_the_mark(bank: Bank) -> None:
     with pytest.raises(BadCallError):
         await bank.client.actor(Newer, "a", idempotency_key="k").plain_add(1)
     assert await bank.client.actor(Older, "a").add(1) == 2
+
+    bank.store.fates = ["lose reply"]
+    with pytest.raises(CallError) as raised:  # the call without a key is not repeated
+        await bank.client.actor(Newer, "a").plain_add(1)
+    assert (raised.value.definite, await bank.account().get()) == (False, 3)
+
+
+async def test_repeat_keeps_its_key_at_a_host_without_the_mark(bank: Bank, monkeypatch: pytest.MonkeyPatch) -> None:
+    decode = Method.decode_arguments
+
+    def decode_as_unmarked(self: Method, payload: bytes) -> dict[str, Any]:
+        if KEY_ARGUMENT in (arguments := decode(self, payload)):
+            raise BadCallError("it is not `idempotent`")
+        return arguments
+
+    adding = asyncio.create_task(bank.account().add(5))
+    await bank.until(lambda: bank.store.commits > 0)
+    monkeypatch.setattr(Method, "decode_arguments", decode_as_unmarked)
+    await bank.kill_owner()
+    with pytest.raises(OutcomeUnknownError, match="not `idempotent`"):
+        await adding
+    assert (RUNS["a"], await bank.account().get()) == (1, 5)
 
 
 def test_invalid_declarations_are_rejected() -> None:
