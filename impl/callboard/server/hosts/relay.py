@@ -156,7 +156,8 @@ class Relay:
         """Forward a host message, or drop it if the stream has ended."""
         if self._links.get(number) is link:
             part = relays_pb2.Part(stream=number, message=message.SerializeToString())
-            self._writer.post(part, within_s=0 if message.message.HasField("hello") else GATHER_S)
+            is_urgent = message.message.WhichOneof("message") in {"hello", "deregistration"}
+            self._writer.post(part, within_s=0 if is_urgent else GATHER_S)
 
     def repeat_renewal(self, number: int, link: Link, renewal: int, load: host_pb2.Load, within_s: float) -> None:
         """Forward a renewal that differs from the previous one only in its number (`renewal`) and load."""
