@@ -58,7 +58,8 @@ def test_an_idle_cluster_wakes_mostly_for_renewals_and_probes() -> None:
 
 @pytest.mark.slow
 def test_idle_week_with_default_leases_sets_few_timers() -> None:
-    assert run(count_timers(7 * DAY_MS, HandoffSettings())) < 10_000, "idle time was not skipped"
+    # Only whole seconds are skipped, so one second runs each hour unless the hosts' hourly scans are in phase.
+    assert run(count_timers(7 * DAY_MS, HandoffSettings())) < 20_000, "idle time was not skipped"
 
 
 @pytest.mark.slow
