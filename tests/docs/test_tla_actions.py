@@ -32,6 +32,7 @@ ACTIONS |= {  # modules without trace validation
         "tla/handoff/MoveRule.tla",
         "tla/stores/DurableMessages.tla",
         "tla/stores/Receipts.tla",
+        "tla/stores/PipelinedTurns.tla",
     )
 }
 
