@@ -10,9 +10,10 @@ from attrs import evolve
 
 from callboard.host import Commit
 from callboard.host.actor.scope import Scope as TurnScope
-from callboard.host.runtime.transactions import writers
+from callboard.host.runtime.transactions import committer, writers
 from callboard.host.runtime.transactions.committer import Committer
 from callboard.host.runtime.transactions.readers import Readers
+from callboard.host.runtime.transactions.savepoints import merge
 from callboard.host.runtime.transactions.transaction import Transaction
 from harness.seeded_bugs.registry import Bug, Registrar, Scope
 
@@ -42,6 +43,18 @@ def readers_may_write(patched: pytest.MonkeyPatch) -> None:
 def readers_reply_before_the_commit(patched: pytest.MonkeyPatch) -> None:
     """A reader's result shows a savepoint that is not stored yet."""
     patched.setattr(Transaction, "_wait_for_latest", lambda _: asyncio.sleep(0))
+
+
+@bug("SeenIsStored", needs=Scope.CLUSTER)
+def pipelined_exceptions_precede_the_commit(patched: pytest.MonkeyPatch) -> None:
+    """A pipelined method's exception shows a savepoint that is not stored yet."""
+    patched.setattr(Transaction, "_confirm_exception", lambda *_: asyncio.sleep(0))
+
+
+@bug("EntriesFollowState", needs=Scope.CLUSTER)
+def shared_commits_lose_entries(patched: pytest.MonkeyPatch) -> None:
+    """A commit of several savepoints has only the entries of the last."""
+    patched.setattr(committer, "merge", lambda group: evolve(merge(group), entries=group[-1].entries))
 
 
 @bug("FailedTurnsLeaveNothing", needs=Scope.CLUSTER)

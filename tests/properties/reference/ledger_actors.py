@@ -13,7 +13,7 @@ from attrs import define, field
 from callboard.host import Actor, CallError, DeactivationReason, StoreError, entries, method, persistent
 from spec.model.turns import list_entries
 from tests.properties.reference.faulty_link import NUMBERS
-from tests.properties.reference.ledger_audit import Audit, Method, is_data, name_run
+from tests.properties.reference.ledger_audit import Audit, Method, ShowingError, is_data, name_run
 from tests.properties.reference.ledger_plans import Cycle, Handler, Remind, Send, Step
 
 EPOCH = datetime.fromtimestamp(0, UTC)
@@ -378,6 +378,25 @@ class BatchedBookkeeper(Bookkeeper):
                     raise ValueError(step)
                 self.use_attribute(run, step)
             return run.made
+
+
+class PipelinedBookkeeper(Bookkeeper):
+    type_name = "PipelinedBookkeeper"
+    reentrant = False
+    pipeline_turns = True
+
+    @method(idempotent=timedelta(minutes=1))
+    async def run_once(self, script: int) -> list[str]:
+        return await self.run(script)
+
+    @method
+    async def run(self, script: int) -> list[str]:
+        """Show the state that the method has found, in its result or its exception."""
+        found = list(filter(is_data, self.changes))
+        try:
+            return found + await super().run(script)
+        except ValueError as error:
+            raise ShowingError(*found) from error
 
 
 class HookedBookkeeper(Bookkeeper):

@@ -51,6 +51,10 @@ def is_data(name: str) -> bool:
     return name.startswith(("change ", "put ", "removed "))
 
 
+class ShowingError(Exception):
+    """A method's own exception. Its arguments are the changes that the method has seen."""
+
+
 @define(eq=False)
 class Method:
     """One run of a method, hook, handler or task."""
@@ -222,5 +226,7 @@ class Audit:
             cause = error.__cause__
             if isinstance(cause.__cause__ if isinstance(cause, CallError) else cause, MessageLimitError):
                 self.history.refused.update(method.last_savepoint)
+        if isinstance(error.__cause__, ShowingError):
+            self.acknowledge(error.__cause__.args)
         if isinstance(error, SaveFailedError | OutcomeUnknownError) and not self.may_fail:
             self.violations.append(f"NoUnexpectedErrors: {call} failed with {error!r}")

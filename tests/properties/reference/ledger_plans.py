@@ -81,7 +81,7 @@ class Plan:
     """One example.
 
     Attributes:
-        kind: The actor's class: "raw", "typed" or "batched".
+        kind: The actor's class: "raw", "typed", "batched" or "pipelined".
         faults: For each kind of commit, what happens to the first ones.
         events: Each a call, "move", "pause" or "crash", with the milliseconds since the previous event, "after a
             fault" or "after an empty read" of messages.
@@ -175,6 +175,21 @@ def draw_plan_with_entries(random: Random) -> Plan:
     plan = random.choice([draw_plan, draw_plan_with_messages, draw_watched_plan])(random)
     plan, kind = convert_scripts(plan, convert), "typed" if plan.kind == "raw" else plan.kind
     return evolve(plan, events=[(0, Call("run", ["put"] * 3)), *plan.events], kind=kind)
+
+
+def draw_pipelined_plan(random: Random) -> Plan:
+    """Follow each call of another plan with brief ones, some of them idempotent, which begin during its commit."""
+    plan = random.choice([draw_watched_plan, draw_watched_plan, draw_plan_with_entries])(random)
+    steps: list[Step] = ["write", "write", "put", "look", 0, plan.latency_ms, 4 * plan.latency_ms]
+    events: list[tuple[int | str, Call | str]] = []
+    for delay, event in convert_scripts(plan, lambda old: [each for each in old if type(each) is not Cycle]).events:
+        is_batched = isinstance(event, Call) and event.method == "run_in_batch"
+        events.append((delay, evolve(event, method="run") if isinstance(event, Call) and is_batched else event))
+        for _ in range(random.randint(0, 3)):
+            script = random.choices(steps, k=random.randint(0, 2)) + ["raise"] * (random.random() < 0.25)
+            patience_ms = random.choice([3000, 3000, 3000, random.randint(1, 8 * plan.latency_ms)])
+            events.append((0, Call(random.choice(["run", "run_once"]), script, patience_ms)))
+    return evolve(plan, kind="pipelined", events=events, hooks=[])
 
 
 def convert_scripts(plan: Plan, convert: Callable[[list[Step]], list[Step]]) -> Plan:
