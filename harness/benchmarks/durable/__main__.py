@@ -1,7 +1,8 @@
 """Compare durable actor calls with a row lock, a single UPDATE and Restate.
 
 The row lock runs with asyncpg alone, and through SQLAlchemy's ORM (not on
-SQLite). Two workloads without state show the cost of a call itself.
+SQLite). In `pipelined`, each call is idempotent and also adds an entry. Two
+workloads without state show the cost of a call itself.
 Restate runs beside the local PostgreSQL, if you supply its server. The final
 counts of callboard and Restate must equal their acknowledged writes.
 
@@ -165,10 +166,10 @@ async def compare(
     runtimes: Mapping[str, ObjectRuntime], workload: Workload, database: Database, *, runs: int, seconds: float
 ) -> dict[str, list[Run]]:
     """Warm up, measure, verify the final counts, and return each contender's runs."""
-    if not workload.is_durable:
-        runtimes = {OURS: runtimes[OURS]}
-    available = {**runtimes, **(database.baselines if workload.has_sql_baseline else {})}
-    contenders = {name: available[name] for name in CONTENDERS if name in available}
+    names = [name for name in CONTENDERS if name == OURS or name in workload.rivals]
+    runtimes = {name: each for name, each in runtimes.items() if name in names}
+    available = {**runtimes, **database.baselines}
+    contenders = {name: available[name] for name in names if name in available}
     for runtime in runtimes.values():
         await runtime.prepare(workload)
     for contender in contenders.values():
