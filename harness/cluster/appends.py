@@ -132,8 +132,8 @@ class Appends:
                 what, text = "rejected" if error.definite and not append.key else "unknown", str(error)[:200]
         finally:
             self._note("answer", logbook=append.logbook, token=append.token, what=what, position=position, error=text)
-        if position and self._unanswered.pop(append.token, None):
-            self._answered.append(append)
+        if position and append.token in self._unanswered:
+            self._answered.append(self._unanswered.pop(append.token))
             if what == "declined":
                 self._declined.append(append)
 
