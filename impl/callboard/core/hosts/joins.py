@@ -101,8 +101,6 @@ class Joins:
         room: EntryBudget,
         removed: Collection[tuple[str, str]],
         admits: Callable[[HostRecord], bool] = lambda _: True,
-        *,
-        is_delayed: bool = False,
     ) -> tuple[HostRecord, ...]:
         """Return the hosts for the next batch. Report its outcome with `on_committed` or `on_rejected`.
 
@@ -114,11 +112,10 @@ class Joins:
             removed: The names and tokens of the processes that the command removes. They are skipped, because `apply`
                 would add them back as new incarnations.
             admits: Returns False for a host that must keep waiting.
-            is_delayed: Whether all hosts must keep waiting.
         """
         waiting = (host for host in self if (host.name, host.process) not in removed and admits(host))
         count = 1 if self._individual_retries else self.items_max
-        if is_delayed or (removed and self._was_rejected):
+        if removed and self._was_rejected:
             count = 0
         hosts = room.take(islice(waiting, count))
         self._in_flight = tuple(self._waiting[host.name] for host in hosts)
