@@ -66,8 +66,8 @@ async def test_idle_actor_has_few_tracked_objects() -> None:
         for count in (1, 2):
             assert await call_each(cluster, Plain, range(ACTORS, 2 * ACTORS)) == {count}
         await cluster.advance(100)
-        # The actor, its attributes, its value's cell, its context variables, and its record in the memory store.
-        assert (count_tracked() - before) / ACTORS < 6
+        # The actor, its attributes, its value's cell, and its record in the memory store.
+        assert (count_tracked() - before) / ACTORS < 5
 
 
 @pytest.mark.virtual_time

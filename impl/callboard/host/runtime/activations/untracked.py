@@ -14,6 +14,7 @@ import asyncio
 import ctypes
 import gc
 from collections import OrderedDict
+from contextvars import Context
 from itertools import filterfalse
 
 from callboard.host.actor.base import ActorContext
@@ -33,7 +34,7 @@ TRACKED_MAX = 5_000
 
 _PARTS = frozenset(
     {ActorKey, Latch, PersistentAttribute, RetainedFields, Transaction, Writers, Changes, Committer, Receipts}
-    | {asyncio.Lock}
+    | {asyncio.Lock, Context}
 )
 """The classes whose instances belong to one activation for as long as it lasts."""
 
@@ -51,6 +52,7 @@ class UntrackedParts:
     def __init__(self) -> None:
         self._tracked: OrderedDict[Activation, ActorContext] = OrderedDict()
         self._parts: dict[Activation, list[object]] = {}
+        """It keeps them alive, because CPython must not free a `Context` while that is untracked."""
 
     def add(self, activation: Activation, context: ActorContext) -> None:
         """Record that an activation has entered the table."""
@@ -62,7 +64,7 @@ class UntrackedParts:
             _in_use[self] = activation.loop
         oldest, its_context = self._tracked.popitem(last=False)
         self._parts[oldest] = parts = _list_parts(oldest, its_context)
-        for each in (*parts, parts):
+        for each in (*parts, parts, self._parts):
             _untrack(each)
 
     def remove(self, activation: Activation) -> None:
