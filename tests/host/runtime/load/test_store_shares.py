@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 import random
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import AsyncIterator
 from contextlib import suppress
 
@@ -78,7 +78,7 @@ class PooledStore(MemoryStore):
     def __init__(self, connections: int = 1) -> None:
         super().__init__()
         self.access_s = 0.0
-        self.busy_s = Counter[str]()
+        self.busy_s = defaultdict[str, float](float)
         self.pool = asyncio.Semaphore(connections)
         self._connections = connections
         self._random = random.Random(1)
@@ -165,7 +165,7 @@ async def test_running_turns_leave_other_methods_their_share(
         items.clear()
         began_s = asyncio.get_running_loop().time()
         served = await offer(others, other, 20, 10)
-        utilization = store.busy_s.total() / (asyncio.get_running_loop().time() - began_s)
+        utilization = sum(store.busy_s.values()) / (asyncio.get_running_loop().time() - began_s)
         assert not any(each.done() for each in turns)
         for each in turns:
             each.cancel()
@@ -189,4 +189,4 @@ async def test_gets_and_scans_share_the_store_by_time(connections: int, gets: in
         busy_s = store.busy_s.copy()
         await loads
     assert 0.35 < busy_s["get"] / 15 < 0.6
-    assert busy_s.total() > 0.95 * 15
+    assert sum(busy_s.values()) > 0.95 * 15
