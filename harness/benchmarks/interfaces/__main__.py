@@ -8,7 +8,8 @@ start a local PostgreSQL. Both stores sync each commit.
 `ratio` compares them. `CPU` is the same ratio for the CPU time of this process
 and of commands, which suffers less from a busy machine. It leaves out
 PostgreSQL and the remote host. `trips` counts the round trips to the store of
-this process's hosts. `harness.benchmarks.durable` measures concurrent writes.
+this process's hosts, with their periodic checks. Concurrent writes have their
+own benchmark, `harness.benchmarks.durable`.
 """
 
 from __future__ import annotations

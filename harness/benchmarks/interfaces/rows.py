@@ -316,20 +316,19 @@ async def stream(world: World, caller: str, size: str) -> Trial:
     return Trial(partial(asyncio.to_thread, lambda: [*remote.sync.stream(blocking.stream(count))]), baseline, count)
 
 
-@rows("subscribers/{}/{}", (1, 100, 1000), SIZES)
+@rows("subscribers/{}/{}", [1000], ("100B", "10kB"))
+@rows("subscribers/{}/{}", (1, 100), SIZES)
 async def subscribers(world: World, count: int, size: str) -> Trial:
     """One change in SQLite reaches a router's subscribers. Baseline: one commit, and a message for each on a socket."""
     remote, database = await world.remote("tcp"), await world.database("sqlite")
     holder = await _fill(world, remote.router, "dataclass", size)
     streams = [holder.follow() for _ in range(count)]
     world.row_stack.push_async_callback(lambda: asyncio.gather(*(each.aclose() for each in streams)))
-    for each in streams:
-        await anext(each)
+    await asyncio.gather(*map(anext, streams))
 
     async def publish() -> None:
         await holder.write()
-        for each in streams:
-            await anext(each)
+        await asyncio.gather(*map(anext, streams))
 
     async def broadcast() -> None:
         await database.insert(1)
