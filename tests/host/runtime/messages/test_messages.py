@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 from types import SimpleNamespace
 from typing import Any, ClassVar
+from unittest.mock import AsyncMock
 
 import pytest
 from attrs import evolve
@@ -714,23 +715,33 @@ async def test_pairs_beyond_the_hosts_limit_wait_in_the_store() -> None:
         assert sorted(Stock.runs) == list(range(20))
 
 
-async def test_without_the_declaration_nothing_is_queried_and_messages_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("has_reminders", [False, True])
+async def test_messages_outlive_the_declaration(monkeypatch: pytest.MonkeyPatch, has_reminders: bool) -> None:
     store = MemoryStore()
     async with ActorTestCluster([Customer], store=store) as cluster:
-        await cluster.client.actor(Customer, "alice").order("tea", [1])
-    queries: list[object] = []
-    with monkeypatch.context() as patched:
-        patched.setattr(Customer, "sends_messages", False)
-        for name in ("list_reminders", "load_message"):
-            patched.setattr(store, name, lambda *query: queries.append(query))
-        async with ActorTestCluster([Customer, Stock], store=store) as cluster:
-            with pytest.raises(ActorFailedError, match="sends_messages = True"):
-                await cluster.client.actor(Customer, "alice").order("tea", [2])
-            await cluster.client.actor(Stock, "tea").take(3)
-            await cluster.advance(2000)
-    assert queries == []
-    async with ActorTestCluster([Customer, Stock], store=store) as cluster:
-        await cluster.until(lambda: Stock.runs == [3, 1])
+        await cluster.client.actor(Customer, "alice").order("tea", [1, 2])
+
+    class Retired(Actor):
+        type_name = "Customer"
+        orders = persistent(int)
+
+    if has_reminders:
+        monkeypatch.setattr(Retired, "on_reminder", lambda *_: asyncio.sleep(0))
+    async with ActorTestCluster([Retired, Stock], hosts=2, store=store) as cluster:
+        await cluster.advance(2 * ReminderSettings().scan_ms)
+        assert (Stock.runs, await list_pending(cluster)) == ([1, 2], ())
+
+
+async def test_without_the_declaration_a_type_cannot_send_and_is_queried_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    store = MemoryStore()
+    monkeypatch.setattr(Customer, "sends_messages", False)
+    monkeypatch.setattr(store, "list_reminders", queries := AsyncMock(wraps=store.list_reminders))
+    async with ActorTestCluster([Customer], store=store) as cluster:
+        with pytest.raises(ActorFailedError, match="sends_messages = True"):
+            await cluster.client.actor(Customer, "alice").order("tea", [2])
+        assert queries.call_count == 0
+        await cluster.advance(10 * ReminderSettings().scan_ms)
+    assert queries.call_count == 1
 
 
 async def send_after_delete(context: Any) -> None:
