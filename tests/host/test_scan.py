@@ -10,6 +10,7 @@ import pytest
 from callboard.host import (
     Actor,
     MemoryStore,
+    Policy,
     PostgresStore,
     SqliteStore,
     StateError,
@@ -74,7 +75,8 @@ async def test_a_scan_returns_all_pages_of_one_class_and_activates_nothing(kind,
         found = await collect(scan_state(store, "default", Wallet, Wallet.balance))
         assert found == [(name, Balance(number)) for number, name in enumerate(ids)]
         assert await collect(scan_state(store, "default", Wallet, Wallet.balance, after=ids[-2])) == found[-1:]
-        assert await collect(scan_state(store, "other", Wallet, Wallet.balance)) == []
+        with pytest.raises(StoreError, match=r"no host has used store .+ for namespace 'other'"):
+            await collect(scan_state(store, "other", Wallet, Wallet.balance))
         payments = await collect(scan_entries(store, "default", Savings, Savings.payments))
         assert payments == [("s", cents, Balance(cents)) for cents in amounts]
         assert cluster.activations() == {"host-1": 0}
@@ -157,3 +159,11 @@ async def test_a_scan_rejects_another_attribute(scan, attribute, message) -> Non
 async def test_a_scan_of_an_invalid_namespace_is_not_empty_but_fails(namespace) -> None:
     with pytest.raises(StoreError, match=f"namespace {namespace!r} is "):
         await collect(scan_state(MemoryStore(), namespace, Wallet, Wallet.balance))
+
+
+@pytest.mark.parametrize("policy", [Policy.EXCLUSIVE, Policy.EVENTUAL])
+async def test_only_a_namespace_that_hosts_have_used_can_be_empty(policy: Policy) -> None:
+    async with ActorTestCluster([Wallet], policy=policy) as cluster:
+        assert await collect(scan_entries(cluster.store, "default", Wallet, Wallet.payments)) == []
+        with pytest.raises(StoreError, match="no host has used store MemoryStore for namespace 'other'"):
+            await collect(scan_entries(cluster.store, "other", Wallet, Wallet.payments))
