@@ -43,6 +43,7 @@ class OpenFiles:
     Attributes:
         inode: The database's inode number.
         log: The path of the write-ahead log.
+        log_bytes: Its size, as of the last `find_lost`.
     """
 
     def __init__(self, path: Path) -> None:
@@ -51,13 +52,17 @@ class OpenFiles:
         names = (str(database), str(self.log), f"{database}-shm")
         self._opened = [(name, _identify(os.stat(name))) for name in names]  # noqa: PTH116
         self.inode = self._opened[0][1][0]
+        self.log_bytes = 0
 
     def find_lost(self) -> str | None:
         """Return the path of a file that has been deleted or replaced since, if any."""
         try:
             for name, identity in self._opened:
-                if _identify(os.stat(name)) != identity:  # noqa: PTH116  # twice for each batch, and pathlib is slower
+                found = os.stat(name)  # noqa: PTH116  # twice for each batch, and pathlib is slower
+                if _identify(found) != identity:
                     return name
+                if name.endswith("-wal"):
+                    self.log_bytes = found.st_size
         except (FileNotFoundError, NotADirectoryError) as error:
             return str(error.filename)
         return None
