@@ -72,7 +72,7 @@ class Batching(Journal):
 
 
 class SlowStore(MemoryStore):
-    """Takes 100 ms for a commit, and raises `error` for one whose state has a name with "bad"."""
+    """Takes 100 ms for a commit, or 3 s for one that adds "stuck". Raises `error` if the state has "bad"."""
 
     error: Exception = StoreError("too large")
 
@@ -82,7 +82,7 @@ class SlowStore(MemoryStore):
 
     async def commit(self, commit: Commit) -> int:
         self.commits.append(commit)
-        await asyncio.sleep(0.1)
+        await asyncio.sleep(3 if any(b"stuck" in (value or b"") for _, value in commit.entries) else 0.1)
         if b"bad" in (commit.value or b""):
             raise self.error
         return await super().commit(commit)
@@ -169,6 +169,17 @@ async def test_a_repeat_during_the_commit_does_not_run_the_method(store: SlowSto
         calls = (add_once(cluster, each) for each in ("a", name, name))
         _, first, repeat = await asyncio.gather(*calls, return_exceptions=True)
         assert (str(first), Journal.ran) == (str(repeat), ["a", name])
+
+
+async def test_a_turn_that_is_cancelled_during_a_shared_commit_loses_nothing(store: SlowStore) -> None:
+    async with ActorTestCluster([Journal], hosts=1, store=store) as cluster:
+        patient, impatient = (cluster.client.actor(Journal, "a", timeout_ms=each) for each in (10_000, 500))
+        calls = patient.add("a"), patient.add("b"), impatient.add("stuck"), patient.add("c")
+        _, sender, _, later = await asyncio.gather(*calls, return_exceptions=True)
+        assert sender == ["a", "b"]
+        assert isinstance(later, SaveFailedError)
+        assert isinstance(later.__cause__, StoreUnavailableError), "its change is stored, so the error must allow that"
+        assert await patient.add("d") == await patient.list_lines() == ["a", "b", "stuck", "c", "d"]
 
 
 async def test_a_move_waits_for_all_pending_commits(store: SlowStore) -> None:
