@@ -22,7 +22,7 @@ markdown_extensions:
   - admonition
   - attr_list
   - tables
-  - toc: {permalink: true}
+  - toc: {permalink: true, toc_depth: 3}
   - pymdownx.highlight
   - pymdownx.superfences
 plugins:
