@@ -148,7 +148,10 @@ def _server_options(limits: ServerLimits) -> Options:
         ("grpc.server.max_pending_requests_hard_limit", 20_000),
         ("grpc.max_receive_message_length", limits.message_bytes),
         ("grpc.max_send_message_length", -1),
+        ("grpc.enable_channelz", 0),  # nothing reads these statistics
     ]
+    if limits.window_bytes is not None:
+        options += [("grpc.http2.bdp_probe", 0), ("grpc.http2.lookahead_bytes", limits.window_bytes)]
     if limits.connections is not None:
         options.append(("grpc.max_allowed_incoming_connections", limits.connections))
     return options + keepalive_options(limits.keepalive_ms or 1000 * KEEPALIVE_S, limits.keepalive_timeout_ms)
