@@ -321,9 +321,11 @@ async def stream(world: World, caller: str, size: str) -> Trial:
 async def subscribers(world: World, count: int, size: str) -> Trial:
     """One change in SQLite reaches a router's subscribers. Baseline: one commit, and a message for each on a socket."""
     remote, database = await world.remote("tcp"), await world.database("sqlite")
-    holder = await _fill(world, remote.router, "dataclass", size)
+    holder = await _fill(world, remote.router, "dataclass", "100B")  # each new subscription encodes the state
     streams = [holder.follow() for _ in range(count)]
     world.row_stack.push_async_callback(lambda: asyncio.gather(*(each.aclose() for each in streams)))
+    await asyncio.gather(*map(anext, streams))
+    await holder.fill(size)
     await asyncio.gather(*map(anext, streams))
 
     async def publish() -> None:
