@@ -25,6 +25,7 @@ from callboard.host.stores.messages import Message, build_row, number_row
 from callboard.transport.identity import ClientIdentity, HostIdentity, Identity, OperatorIdentity
 from harness.cluster.certificates import CertificateAuthority, replica_identity
 from harness.cluster.postgres import PgBouncer, PostgresServer
+from tests.host.idempotent.accounts import Account
 from tests.support.doctor import run
 from tests.support.replicas import callboard, make_host, memory_settings, run_replica
 
@@ -141,6 +142,13 @@ async def test_call_then_list_and_show(location: str) -> None:
     assert (await read("list", "Basket", "--namespace=other"))["ids"] == []
     for name in ("deleted", "unknown"):
         assert f"default/Basket/{name} has no state or reminders" in await fail("show", "Basket", name)
+
+
+async def test_call_with_a_key_counts_once() -> None:
+    async with run_replica() as replica, make_host(replica, "h", Account, store=MemoryStore()):
+        for key, expected in (("k", "5\n"), ("k", "5\n"), ("other", "10\n")):
+            call = ("Account", "a", "add", '{"cents": 5}', "--timeout=1m", "--idempotency-key", key)
+            assert (await callboard(replica, "actor", "call", *call)).stdout == expected
 
 
 @both_stores

@@ -6,9 +6,10 @@ import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
+import pydantic
 import pytest
 
 from callboard.host import (
@@ -25,6 +26,8 @@ from callboard.host import (
 )
 from callboard.host.actor.definition import Method
 from callboard.host.common.idempotency import KEY_ARGUMENT
+from callboard.host.serialization.canonical import make_canonical
+from callboard.host.serialization.type_hints import build_shape
 from callboard.testing import ActorTestCluster
 from tests.host.idempotent.accounts import HOUR, RUNS, Account, Bank, DeclinedError, script
 
@@ -90,6 +93,67 @@ async def test_arguments_of_any_shape_are_compared() -> None:
             assert await cluster.client.call("Sheet", "a", "fill", arguments, idempotency_key="new") == b"\x02"
 
 
+class Move(msgspec.Struct, rename="camel"):
+    route: tuple[str, str]
+    all_tags: set[str] | None = None
+
+
+class Pair(NamedTuple):
+    ordered: list[str]
+    unordered: frozenset[str]
+
+
+@pytest.mark.parametrize(
+    ("annotation", "first", "second", "is_same"),
+    [
+        (Move, {"route": ["a", "b"]}, {"route": ["b", "a"]}, False),
+        (Move, {"route": ["a", "b"], "allTags": ["x", "y"]}, {"allTags": ["y", "x"], "route": ["a", "b"]}, True),
+        (Pair, [["a", "b"], ["x", "y"]], [["a", "b"], ["y", "x"]], True),
+        (Pair, [["a", "b"], []], [["b", "a"], []], False),
+        (set[tuple[int, int]], [[1, 2], [3, 4]], [[3, 4], [1, 2]], True),
+        (set[tuple[int, int]], [[1, 2]], [[2, 1]], False),
+        (list[set[int]], [[1], [2]], [[2], [1]], False),
+        (dict[frozenset[int], set[int]], {(1, 2): [3, 4]}, {(2, 1): [4, 3]}, True),
+        (pydantic.RootModel[set[int]], [1, 2], [2, 1], True),
+        (list[int] | set[int], [1, 2], [2, 1], False),
+        (float, 1, 1.0, True),
+        (float, 1, 1.5, False),
+    ],
+)
+def test_only_sets_lose_their_order(annotation: Any, first: Any, second: Any, is_same: bool) -> None:
+    shapes = [build_shape(annotation)]
+    assert (encode(make_canonical(first, shapes)) == encode(make_canonical(second, shapes))) == is_same
+
+
+async def test_derived_keys_differ_by_actor_type_and_step() -> None:
+    class Shop(Actor):
+        sales = persistent(int)
+
+        @method(idempotent=HOUR)
+        async def sell(self, cents: int) -> None:
+            for step in ("price", "price", "tip"):
+                await self.context.actor(Account, "seller", idempotency_key=self.context.derive_key(step)).add(cents)
+
+    class Kiosk(Shop): ...
+
+    async with ActorTestCluster([Shop, Kiosk, Account]) as cluster:
+        for kind in (Shop, Kiosk):
+            await cluster.client.actor(kind, "berlin", idempotency_key="k" * 255).sell(5)
+        assert await cluster.client.actor(Account, "seller").get() == 20
+
+
+async def test_declining_after_a_save_gets_the_answer_of_its_repeats(bank: Bank) -> None:
+    @script
+    async def decline_late(actor: Account) -> None:
+        await actor.context.save_state()
+        raise RetryLaterError("too late")
+
+    for _ in range(2):
+        with pytest.raises(OutcomeUnknownError, match="saved and was then interrupted"):
+            await bank.account("k").run(decline_late)
+    assert RUNS[decline_late] == 1
+
+
 async def test_own_exception_is_final_and_rolls_back(bank: Bank) -> None:
     for _ in range(2):
         with pytest.raises(ActorFailedError) as raised:
@@ -122,11 +186,12 @@ async def test_any_exception_of_the_application_is_final(bank: Bank, kind: type[
 
 
 @pytest.mark.parametrize("is_nested", [False, True])
-async def test_retry_later_leaves_the_key_free(bank: Bank, is_nested: bool) -> None:
+@pytest.mark.parametrize("kind", [RetryLaterError, type("UnknownRetryLaterError", (RetryLaterError,), {})])
+async def test_retry_later_leaves_the_key_free(bank: Bank, is_nested: bool, kind: type[Exception]) -> None:
     @script
     async def limit(_: Account) -> None:
         if RUNS["limit"] == 1:
-            raise RetryLaterError("rate limit")
+            raise kind("rate limit")
 
     @script
     async def forward(actor: Account) -> None:
@@ -216,7 +281,7 @@ async def test_invalid_keys_and_keys_for_other_methods_are_rejected(bank: Bank) 
     with pytest.raises(BadCallError, match="follow takes no idempotency_key"):
         await anext(bank.account("k").follow())
     for key in ("", "x" * 256, "é" * 128, 5, b"k", "a\0", "k\n", "\ud800"):
-        with pytest.raises(BadCallError, match="not printable text of 1 to 255 bytes"):
+        with pytest.raises(BadCallError, match=r"must be printable text of 1 to 255|pass str\(key\)"):
             bank.account(key)
     assert await bank.account("é" * 127 + "x").add(1) == 1
     with pytest.raises(BadCallError, match="Expected `object`"):

@@ -107,6 +107,27 @@ async def test_day_of_steady_calls_leaves_a_bounded_number_of_receipts(bank: Ban
     assert 3600 // period_s <= most <= (3600 + 2 * 180) // period_s
 
 
+@pytest.mark.parametrize("is_deleted", [False, True])
+async def test_short_activations_leave_a_bounded_number_of_receipts(bank: Bank, is_deleted: bool) -> None:
+    @script
+    async def end(actor: Account) -> None:
+        if is_deleted:
+            await actor.context.delete()
+        actor.context.deactivate()
+
+    for _ in range(60):
+        await bank.account().run(end)
+        await bank.advance(20_000)
+    assert bank.store.count_rows() // 2 <= 15
+
+
+async def test_period_counts_from_the_answer_of_a_slow_method(bank: Bank) -> None:
+    assert await bank.account("k", timeout_ms=600_000).add(5, 540) == 5
+    for _ in range(12):
+        await bank.advance(299_000)
+        assert await bank.account("k", timeout_ms=600_000).add(5, 540) == 5
+
+
 class Hot(Actor):
     idle_timeout_ms = 2_000  # shortens the grace to a second
     count = persistent(int)

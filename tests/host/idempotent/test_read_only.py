@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from callboard.host import Actor, ActorFailedError, method
+from callboard.host import Actor, ActorFailedError, SaveFailedError, method, persistent
 from callboard.testing import ActorTestCluster
 from tests.host.idempotent.accounts import RUNS, Account, Bank, DeclinedError, script
 
@@ -67,6 +67,38 @@ async def test_own_exception_is_not_repeated(bank: Bank) -> None:
     assert RUNS[decline] == 1
 
 
+async def test_exception_shows_only_stored_state() -> None:
+    class Seat(Actor):
+        holder = persistent(str)
+
+        @method(interleave=True)
+        async def nudge(self) -> None:
+            await self.context.remind("r", due_ms=10**7)
+
+        @method
+        async def take(self, name: str) -> None:
+            self.holder = name
+
+        @method(read_only=True)
+        async def check_free(self) -> None:
+            if self.holder:
+                raise DeclinedError(self.holder)
+
+        async def on_reminder(self, name: str, payload: bytes) -> None: ...
+
+    async with ActorTestCluster([Seat]) as cluster:
+        seat = cluster.client.actor(Seat, "s")
+        await seat.take("")
+        await cluster.cut_store()
+        doomed = [asyncio.create_task(seat.nudge())]
+        await cluster.advance(100)
+        await cluster.heal_store()
+        doomed.append(asyncio.create_task(seat.take("alice")))  # its commit waits behind the other, and is never sent
+        await cluster.advance(100)
+        await seat.check_free()
+        assert all(isinstance(each, SaveFailedError) for each in await asyncio.gather(*doomed, return_exceptions=True))
+
+
 ATTEMPTS: dict[str, Any] = {
     "remind": lambda actor: actor.context.remind("new", due_ms=1),
     "cancel": lambda actor: actor.context.cancel_reminder("old"),
@@ -74,6 +106,7 @@ ATTEMPTS: dict[str, Any] = {
     "entry": lambda actor: actor.notes.put("x", 1),
     "delete": lambda actor: actor.context.delete(),
     "task": lambda actor: actor.context.start_task(actor.context.remind("new", due_ms=1)),
+    "timer": lambda actor: actor.context.start_timer("t", actor.context.delete, due_ms=0),
     "call": lambda actor: actor.context.actor(Account, "b").plain_add(1),
 }
 

@@ -152,7 +152,7 @@ def _compile_edges(outer: Shape, kind: Any) -> list[_Edge] | None:
     if others or shape.kind is Union:
         shape = ANY
     if get_attributes(kind) is not None and not issubclass(kind, Enum):
-        edges = [_make_field_edge(name, step, shape.parts.get(name, ANY)) for step, name in _name_steps(kind).items()]
+        edges = [_make_field_edge(name, step, shape.parts.get(name, ANY)) for step, name in name_steps(kind).items()]
         if _has_extras(kind):
             edges.append(_make_item_edge(ANY, dict, lambda model: pydantic_internals.get_extra(model) or {}))
     elif issubclass(kind, (dict, *_SEQUENCES, *_SETS)):
@@ -188,7 +188,7 @@ def _make_item_edge(shape: Shape, kind: Any, get_items: Callable[[Any], Any] | N
 
 
 @cache
-def _name_steps(kind: Any) -> dict[Step, str]:
+def name_steps(kind: Any) -> dict[Step, str]:
     """Map the steps into a class to the names of its attributes."""
     names = get_attributes(kind) or {}
     if pydantic_internals.is_root_model(kind):
@@ -270,7 +270,7 @@ class Places:
             outer[step if isinstance(step, str) and step in outer else self._index_keys(outer)[step]] = new
         elif isinstance(outer, _SEQUENCES):
             outer[step] = new  # type: ignore[index]
-        elif (name := _name_steps(outer.__class__).get(step)) is None:
+        elif (name := name_steps(outer.__class__).get(step)) is None:
             (pydantic_internals.get_extra(outer) or {})[str(step)] = new
         elif isinstance(outer, msgspec.Struct):
             msgspec.structs.force_setattr(outer, name, new)
@@ -300,7 +300,7 @@ class Places:
         if isinstance(outer, dict):
             key = step if isinstance(step, str) and step in outer else self._index_keys(outer).get(step, MISSING)
             return outer.get(key, MISSING)
-        if (name := _name_steps(outer.__class__).get(step)) is not None:
+        if (name := name_steps(outer.__class__).get(step)) is not None:
             return getattr(outer, name, MISSING)
         if pydantic_internals.is_root_model(outer):  # a path that was found in a plain form
             return self._get_part(outer.root, step)

@@ -22,7 +22,7 @@ from callboard.host.actor.state import PersistentAttribute
 from callboard.host.runtime.activations.activation import Activation
 from callboard.host.runtime.transactions.changes import Changes
 from callboard.host.runtime.transactions.committer import Committer
-from callboard.host.runtime.transactions.receipts import Receipts
+from callboard.host.runtime.transactions.receipts import Receipts, SweepClock
 from callboard.host.runtime.transactions.transaction import Transaction
 from callboard.host.runtime.transactions.writers import Writers
 from callboard.host.serialization.unknown_fields import RetainedFields
@@ -34,7 +34,7 @@ TRACKED_MAX = 5_000
 
 _PARTS = frozenset(
     {ActorKey, Latch, PersistentAttribute, RetainedFields, Transaction, Writers, Changes, Committer, Receipts}
-    | {asyncio.Lock, Context}
+    | {SweepClock, asyncio.Lock, Context}
 )
 """The classes whose instances belong to one activation for as long as it lasts."""
 
