@@ -82,7 +82,7 @@ async def _run_task() -> None:
 
 
 def _get_codec(kind: str) -> tuple[Callable[[Any], bytes], Callable[[bytes], Any]]:
-    lines = list.__class_getitem__(LINES[kind])
+    lines: Any = list.__class_getitem__(LINES[kind])
     if kind == "pydantic":
         adapter = pydantic.TypeAdapter[Any](lines)
         return adapter.dump_json, adapter.validate_json

@@ -86,7 +86,7 @@ class UntrackedParts:
 def _release_abandoned() -> None:
     """Track the parts of hosts that have never stopped, although their event loop is closed, as after a test."""
     for other, loop in _in_use.copy().items():
-        if loop.is_closed() and _in_use.pop(other, None):  # only one thread may do it
+        if loop.is_closed() and _in_use.pop(other, None) is not None:  # only one thread may do it
             other.clear()
 
 
