@@ -189,7 +189,7 @@ async def test_user_script_either_works_or_prints_how_to_fix_it(what: str, tmp_p
     assert re.fullmatch(expected, f"{printed}exit {done.returncode}", re.DOTALL), done.stdout
 
 
-FROM_ANY_THREAD = {"actor", "now", "lease_remaining_ms"}
+FROM_ANY_THREAD = {"actor", "derive_key", "now", "lease_remaining_ms"}
 """Read-only methods of `ActorContext`, which any thread may call."""
 
 
