@@ -8,7 +8,7 @@ from typing import Any, ClassVar
 
 import pytest
 
-from callboard.host import Actor, MemoryStore, method, persistent
+from callboard.host import Actor, MemoryStore, StoreUnavailableError, method, persistent
 from callboard.host.runtime.reminders.queue import KEPT_PAYLOAD_BYTES_MAX
 from callboard.host.runtime.transactions.committer import SENDERS_MAX
 from callboard.testing import ActorTestCluster
@@ -107,3 +107,31 @@ async def test_large_reminder_is_not_kept_in_memory() -> None:
     async with ActorTestCluster([Inbox], store=Inbox.store) as cluster:
         await cluster.client.actor(Inbox, "a").remind(bytes(KEPT_PAYLOAD_BYTES_MAX + 1))
         assert await count_per_delivery(cluster) == {"load_reminder": 1, "save_reminder": 1, "commit": 1}
+
+
+async def test_lost_response_to_the_first_read_is_no_crash() -> None:
+    counts: list[int] = []
+
+    class Lossy(MemoryStore):
+        async def update_message(self, row: Any) -> None:  # `begin_message` writes through this too
+            await super().update_message(row)
+            counts.append(row.unfinished)
+            if len(counts) == 1:
+                raise StoreUnavailableError("the response was lost")
+
+    class Echo(Actor):
+        sends_messages = True
+        count = persistent(int)
+
+        @method
+        async def begin(self) -> None:
+            await self.context.send(Echo, "b").take()
+
+        @method
+        async def take(self) -> None:
+            self.count += 1
+
+    async with ActorTestCluster([Echo], store=Lossy()) as cluster:
+        await cluster.client.actor(Echo, "a").begin()
+        await cluster.advance(60_000)
+    assert counts == [1, 1]

@@ -240,6 +240,15 @@ async def test_hosts_that_start_together_both_record_their_maps():
     assert len(msgspec.json.decode((await store.load_classes("default"))["Room"])["maps_ever"]) == 2
 
 
+async def test_hosts_with_many_new_classes_start_together():
+    async def ping(self) -> None: ...
+
+    async with ActorTestCluster(
+        [type(f"T{n}", (Actor,), {"ping": method(ping)}) for n in range(25)], hosts=2
+    ) as cluster:
+        assert len(await cluster.store.load_classes("default")) == 25
+
+
 async def test_host_gives_up_if_it_never_gets_its_record_written():
     class Contended(MemoryStore):
         async def save_class(self, *_, replaces):
