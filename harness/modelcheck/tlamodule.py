@@ -116,11 +116,14 @@ def parse_module(text: str) -> TlaModule:
 
 @cache
 def _parse_units(name: str, code: str) -> list[Node]:
+    printed = io.StringIO()  # the parser prints where it has failed, among its stacks
     try:
-        with redirect_stdout(io.StringIO()):  # after an error, the parser prints its stacks
+        with redirect_stdout(printed):
             return tla.parse(code).units or []
     except ValueError as error:
-        raise TlaError(f"the linter cannot parse {name}.tla: {str(error).splitlines()[0]}") from None
+        found = re.search(r"Next symbol in input:\n.*?line=(\d+)", printed.getvalue())
+        problem = f"syntax error in line {int(found[1]) + 1} of the module" if found else str(error).splitlines()[0]
+        raise TlaError(f"the linter cannot parse {name}.tla: {problem}") from None
 
 
 def blank(text: str, *, strings: bool = True) -> str:

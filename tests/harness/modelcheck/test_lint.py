@@ -88,7 +88,7 @@ def test_layout_does_not_hide_a_definition(definition: str, use: str) -> None:
 
 
 def test_unparsable_module_is_reported(capsys: pytest.CaptureFixture[str]) -> None:
-    with pytest.raises(TlaError, match=r"cannot parse Good\.tla"):
+    with pytest.raises(TlaError, match=r"cannot parse Good\.tla: syntax error in line 13 "):
         lint_edited("Init ==", "Init == ==")
     assert not capsys.readouterr().out
 

@@ -134,7 +134,7 @@ def test_deadlock_is_found_when_enabled(run: Run, specs: Path) -> None:
 
 @pytest.mark.slow
 def test_parse_error_fails_the_run(run: Run, specs: Path) -> None:
-    change(specs, "counter/Counter.tla", "Bounded == count <= 3", "Bounded == count <= ")
+    change(specs, "counter/Counter.tla", "Bounded == count <= 3", "Bounded == count <= Undefined")
     result = run("--only", "MCCounter", "-o", "json")
     assert result.exit_code == 1
     assert parse_runs(result)["MCCounter"]["result"] == "error"
