@@ -81,6 +81,20 @@ def test_unwritten_sectors_of_the_last_frame_are_a_torn_tail() -> None:
         assert read_state(Journal.open(torn, "d1")) == states[before]
 
 
+@pytest.mark.parametrize("written", [2, 19, 20])
+def test_partial_frame_whose_first_sector_is_unwritten_is_a_torn_tail(written: int) -> None:
+    for size in range(512):  # until the next frame begins at the last byte of a sector
+        journal = Journal.create(disk := SimDisk(), "d1")
+        journal.add(b"x" * size, 2, 1)
+        journal.sync()
+        if len(synced := disk.read(JOURNAL_FILE)) == 511:
+            break
+    journal.add(b"lost", 3, 1)
+    journal.sync()
+    torn = synced + b"\0" + disk.read(JOURNAL_FILE)[512 : 511 + written]
+    assert Journal.open(SimDisk({JOURNAL_FILE: torn}), "d1").last_index == 2
+
+
 def write_large_frames() -> tuple[bytes, list[int]]:
     """Return a journal whose commands contain the frame marker, and the offsets of the appended frames."""
     disk = SimDisk()
