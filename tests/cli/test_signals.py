@@ -21,7 +21,10 @@ from callboard.cli.main import main
 sys.addaudithook(lambda event, what: event == "import" and what[0] == "asyncio" and os.kill(1, signal.SIGTERM))
 main()
 """
-IN_TERMINAL = "import os, sys; os.login_tty(0); from callboard.cli.main import main; main()"
+IN_TERMINAL = (
+    "import os, signal, sys; signal.signal(signal.SIGHUP, signal.SIG_DFL); "  # the tests may run under nohup
+    "os.login_tty(0); from callboard.cli.main import main; main()"
+)
 WAIT = "echo ready; while :; do sleep 0.05; done"
 
 
