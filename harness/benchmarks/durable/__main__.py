@@ -1,8 +1,9 @@
 """Compare durable actor calls with a row lock, a single UPDATE and Restate.
 
 The row lock runs with asyncpg alone, and through SQLAlchemy's ORM (not on
-SQLite). In `pipelined`, each call is idempotent and also adds an entry. Two
-workloads without state show the cost of a call itself.
+SQLite). `generated` is `counters` with an idempotent method. In `pipelined`,
+each call is idempotent and also adds an entry. Two workloads without state
+show the cost of a call itself.
 Restate runs beside the local PostgreSQL, if you supply its server. The final
 counts of callboard and Restate must equal their acknowledged writes.
 

@@ -9,6 +9,7 @@ from datetime import timedelta
 import pytest
 
 from callboard.host import Actor, method, persistent
+from callboard.host.common.idempotency import ANSWER_BYTES_MAX
 from callboard.testing import ActorTestCluster, HandoffSettings
 from tests.host.idempotent.accounts import Account, Bank, Store, script
 
@@ -27,7 +28,7 @@ async def bank() -> AsyncIterator[Bank]:
 async def test_generated_keys_need_no_read_and_leave_nothing_in_an_idle_actor(bank: Bank) -> None:
     for _ in range(500):
         await bank.account().add(1)
-    assert (bank.store.count_rows(), bank.store.reads) == (1_000, 0)
+    assert (bank.store.count_rows(), bank.store.reads) == (500, 0)
     await bank.advance(180_000)
     assert bank.store.count_rows() == 0
 
@@ -84,6 +85,33 @@ async def test_distant_sweep_does_not_hold_back_generated_keys(bank: Bank) -> No
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("pages_max", [1, 100])
+async def test_long_timeouts_do_not_hold_back_other_receipts(
+    bank: Bank, pages_max: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("callboard.host.runtime.transactions.receipts.SWEEP_PAGE", 3)
+    monkeypatch.setattr("callboard.host.runtime.transactions.receipts.SWEEP_PAGES_MAX", pages_max)
+    for timeout_ms in (DAY_MS, 30_000, DAY_MS, 100_000):
+        for _ in range(7):
+            await bank.account(timeout_ms=timeout_ms).add(1)
+    await bank.account("k").add(1)
+    await bank.advance(300_000)
+    assert bank.store.count_rows() == 14 + 2
+
+
+@pytest.mark.slow
+async def test_sweep_removes_the_largest_receipts(bank: Bank) -> None:
+    @script
+    async def answer_at_length(_actor: Account) -> str:
+        return "x" * (ANSWER_BYTES_MAX - 5)
+
+    for _ in range(300):
+        await bank.account().run(answer_at_length)
+    await bank.advance(180_000)
+    assert bank.store.count_rows() == 0
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("jump_ms", [2 * DAY_MS, -2 * DAY_MS])
 @pytest.mark.parametrize("at_s", [20, 58, 85, 145])
 async def test_jump_of_the_clock_does_not_remove_a_new_receipt(bank: Bank, jump_ms: int, at_s: int) -> None:
@@ -118,7 +146,7 @@ async def test_short_activations_leave_a_bounded_number_of_receipts(bank: Bank, 
     for _ in range(60):
         await bank.account().run(end)
         await bank.advance(20_000)
-    assert bank.store.count_rows() // 2 <= 15
+    assert bank.store.count_rows() <= 15
 
 
 async def test_period_counts_from_the_answer_of_a_slow_method(bank: Bank) -> None:
@@ -139,14 +167,14 @@ class Hot(Actor):
 
 @pytest.mark.slow
 async def test_sweep_keeps_up_with_a_deep_mailbox(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("callboard.host.runtime.transactions.receipts.SWEEP_PAGE", 20)  # as 400 is to 1,000 callers
+    monkeypatch.setattr("callboard.host.runtime.transactions.receipts.SWEEP_PAGE", 10)  # as 200 is to 1,000 callers
     async with ActorTestCluster([Hot], store=(store := Store(0.02))) as cluster:
         now = asyncio.get_running_loop().time
-        end_s = now() + 30
+        end_s = now() + 60
 
         async def call_steadily() -> None:
             while now() < end_s:
                 await cluster.client.actor(Hot, "a", timeout_ms=3_000).add()
 
         await asyncio.gather(*(call_steadily() for _ in range(50)))
-        assert store.count_rows() // 2 < 400 < store.commits // 3
+        assert store.count_rows() < 400 < store.commits // 3

@@ -51,6 +51,7 @@ async def test_receipt_in_the_store(bank: Bank) -> None:
     assert (name, stored[:1], version, method, kind, payload) == (NAME, b"\xc1", 1, "tag", 0, b"\x01")
     assert digest.hex() == "ba849eef6fd390b8ac7af885c50f7807", "the receipts of every release must match"
     assert 3_629_000 <= expires_ms - began_ms <= 3_631_000, "the period, after the call's deadline"
+    assert stored[4:13] == b"\xcf" + expires_ms.to_bytes(8)
     assert (index, nothing) == (b"callboard:expiries\0s%012x" % expires_ms + NAME, b"\xc1\x92\x01\xc0")
 
 

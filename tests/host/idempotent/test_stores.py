@@ -28,7 +28,7 @@ from callboard.host import (
 from callboard.host.common.idempotency import AnswerKind, Key
 from callboard.host.stores import sqlite_receipts
 from callboard.host.stores.entries import EntryRange
-from callboard.host.stores.receipts import FORGET_MAX, Receipt, build_rows, name_receipt
+from callboard.host.stores.receipts import FORGET_MAX, Receipt, build_rows
 from callboard.testing import ActorTestCluster
 from callboard.testing.cluster import NAMESPACE
 from tests.host.idempotent.accounts import HOUR, DeclinedError
@@ -55,7 +55,7 @@ async def store(unopened: StateStore) -> AsyncIterator[StateStore]:
 
 def make_rows(key: str, expires_in_s: int) -> dict[bytes, bytes]:
     receipt = Receipt((int(time.time()) + expires_in_s) * 1000, "add", b"", AnswerKind.RESULT, b"\x01")
-    return build_rows(name_receipt(Key(key, False)), receipt)
+    return build_rows(Key(key, key.startswith("generated")), receipt)
 
 
 async def write(store: StateStore, key: ActorKey, version: int, rows: dict[bytes, bytes], **fields: object) -> None:
@@ -104,6 +104,8 @@ async def test_commit_fails_if_a_trigger_drops_its_receipt(store: PostgresStore)
 @DATABASES
 async def test_forget_unused_removes_the_expired_receipts_of_idle_actors(store: StateStore) -> None:
     expired, kept = make_rows("old", -120), make_rows("within the grace", -10) | make_rows("new", 60) | {b"n\0sx": b"1"}
+    expired |= make_rows("generated, old", -120)
+    kept |= make_rows("generated within the grace", -10) | make_rows("generated, new", 60)
     for key in (KEY, OTHER):
         await write(store, key, 0, expired | kept, value=b"state")
     await store.forget_unused("shop")
@@ -115,8 +117,9 @@ async def test_forget_unused_removes_the_expired_receipts_of_idle_actors(store: 
 
 @DATABASES
 @pytest.mark.parametrize("expires_in_s", [-120, 60])
-async def test_deleted_actor_is_forgotten_after_its_receipts(store: StateStore, expires_in_s: int) -> None:
-    rows = make_rows("k", expires_in_s)
+@pytest.mark.parametrize("key", ["k", "generated"])
+async def test_deleted_actor_is_forgotten_after_its_receipts(store: StateStore, key: str, expires_in_s: int) -> None:
+    rows = make_rows(key, expires_in_s)
     await write(store, KEY, 0, rows, delete=True)
     assert await store.forget_unused("shop", after_ms=0) == (expires_in_s < 0)
     assert (await store.load(KEY, 0)).version == 1

@@ -40,7 +40,7 @@ async def test_repeat_of_a_deletion_gets_its_answer(
     await bank.until(lambda: bank.store.commits == commits)
     await bank.kill_owner()
     assert (await call, RUNS[close]) == ("closed", 1)
-    assert (await bank.store.has_state(), bank.store.count_rows()) == (False, 2)
+    assert (await bank.store.has_state(), bank.store.count_rows()) == (False, 2 if key else 1)
 
 
 async def test_exception_after_a_saved_deletion_is_the_answer(bank: Bank) -> None:

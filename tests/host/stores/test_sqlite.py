@@ -10,7 +10,7 @@ import sqlite3
 import subprocess
 import sys
 from collections.abc import AsyncIterator
-from contextlib import closing
+from contextlib import closing, nullcontext
 from functools import partial
 from pathlib import Path
 from random import Random
@@ -149,9 +149,10 @@ async def test_log_that_sqlite_deletes_after_a_copy_loses_no_commit(store: Sqlit
     shutil.copy(store.path, store.path.with_name("backup"))
     read = "import sqlite3, sys; c = sqlite3.connect(sys.argv[1]); c.execute('PRAGMA schema_version'); c.close()"
     await asyncio.to_thread(subprocess.run, [sys.executable, "-SIc", read, store.path], check=True)
-    with pytest.raises(StoreUnavailableError, match="as a copy does"):
+    has_log = os.access(f"{store.path}-wal", os.F_OK)  # SQLite 3.54 keeps it
+    with nullcontext() if has_log else pytest.raises(StoreUnavailableError, match="as a copy does"):
         await store.commit(Commit(KEY, b"2", expected_version=1, fence=1))
-    assert read_version_after_crash(store.path) == 1
+    assert read_version_after_crash(store.path) == (2 if has_log else 1)
 
 
 @pytest.mark.slow

@@ -1,7 +1,8 @@
 """How the answers of idempotent calls are stored: as entries of their actor ("Receipts" in spec/protocol.md).
 
-A receipt has a row under its key, and one in an index by expiry. Both are always written and removed together. Their
-maps have a colon in their names, so no application can declare them, and an actor's deletion spares them.
+A receipt has a row under its key. A caller's key also has one in an index by expiry, and both are always written and
+removed together. Generated keys expire so soon that a sweep can read them all, which saves each call a row. These maps
+have a colon in their names, so no application can declare them, and an actor's deletion spares them.
 """
 
 from __future__ import annotations
@@ -19,6 +20,8 @@ EXPIRIES = EntryKeys("callboard:expiries", str)
 """Its keys are a time in `TIME_DIGITS` hexadecimal digits, followed by the stored key of a receipt."""
 TIME_DIGITS = 12
 NAME_START = len(EXPIRIES.first) + TIME_DIGITS
+EXPIRY_START, EXPIRY_BYTES = 5, 8
+"""Where the value of every version of a receipt has its expiry, as a big-endian number. SQL can read it there."""
 GRACE_MS = 60_000
 """A receipt outlives its expiry by this much, which allows for clocks that differ."""
 FORGET_MAX = 10_000
@@ -26,6 +29,7 @@ FORGET_MAX = 10_000
 
 _VERSION_1 = b"\xc1\x92\x01"
 """Begins an entry of schema version 1, so the tools of 1.1 can print these too."""
+_UINT_64 = b"\xcf"
 _INDEX_VALUE = _VERSION_1 + msgspec.msgpack.encode(None)
 _PREFIXES = CALLERS_KEYS.first, GENERATED_KEYS.first
 
@@ -59,14 +63,26 @@ def encode_expiry(time_ms: int) -> bytes:
     return b"%b%012x" % (EXPIRIES.first, min(max(0, time_ms), 16**TIME_DIGITS - 1))
 
 
-def split_expiry(index: bytes) -> tuple[int, bytes]:
-    """Return the time and the receipt's stored key, given a key of the index."""
-    return int(index[NAME_START - TIME_DIGITS : NAME_START], 16), index[NAME_START:]
+def read_expiry(entry: bytes, stored: bytes) -> int:
+    """Return the time at which a generated key's receipt, or a row of the index, expires."""
+    if entry.startswith(EXPIRIES.first):
+        return int(entry[NAME_START - TIME_DIGITS : NAME_START], 16)
+    return int.from_bytes(stored[EXPIRY_START : EXPIRY_START + EXPIRY_BYTES])
 
 
-def build_rows(name: bytes, receipt: Receipt) -> dict[bytes, bytes]:
-    """Return the two entries of a receipt."""
-    return {name: _VERSION_1 + msgspec.msgpack.encode(receipt), encode_expiry(receipt.expires_ms) + name: _INDEX_VALUE}
+def list_rows(entry: bytes) -> tuple[bytes, ...]:
+    """Return the stored keys of a receipt, given that of a generated key or of a row of the index."""
+    return (entry, entry[NAME_START:]) if entry.startswith(EXPIRIES.first) else (entry,)
+
+
+def build_rows(key: Key, receipt: Receipt) -> dict[bytes, bytes]:
+    """Return the entries of a receipt."""
+    expires_ms, *others = msgspec.structs.astuple(receipt)
+    name, expiry = name_receipt(key), msgspec.Raw(_UINT_64 + expires_ms.to_bytes(EXPIRY_BYTES))
+    rows = {name: _VERSION_1 + msgspec.msgpack.encode((expiry, *others))}
+    if not key.is_generated:
+        rows[encode_expiry(expires_ms) + name] = _INDEX_VALUE
+    return rows
 
 
 def decode_receipt(stored: bytes) -> Receipt:

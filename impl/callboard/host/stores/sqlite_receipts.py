@@ -5,16 +5,27 @@ from __future__ import annotations
 import sqlite3
 from typing import TypeAlias
 
-from callboard.host.stores.receipts import EXPIRIES, FORGET_MAX, GRACE_MS, encode_expiry, split_expiry
+from callboard.host.stores.receipts import (
+    EXPIRIES,
+    EXPIRY_BYTES,
+    EXPIRY_START,
+    FORGET_MAX,
+    GENERATED_KEYS,
+    GRACE_MS,
+    encode_expiry,
+    list_rows,
+)
 from callboard.host.stores.sqlite_schema import NOW_MS
 
 Place: TypeAlias = tuple[str, str, str, bytes]
-"""The namespace, type, id and key of a row in the index of expiries."""
+"""The namespace, type, id and key of a generated key's receipt, or of a row in the index of expiries."""
 
-_EXPIRED = """
+_IN_RANGE = """
 SELECT namespace, type, id, key FROM callboard_actor CROSS JOIN callboard_entry USING (namespace, type, id)
 WHERE namespace = ? AND (type, id) > (?, ?) AND (type, id) <= (?, ?)
-    AND used_ms <= ? AND key >= ? AND key < ? LIMIT ?"""
+    AND used_ms <= ? AND key >= ? AND key < ?"""
+_HAS_EXPIRED_VALUE = f"substr(callboard_entry.value, {EXPIRY_START + 1}, {EXPIRY_BYTES}) < ?"
+_EXPIRED = f"{_IN_RANGE} UNION ALL {_IN_RANGE} AND {_HAS_EXPIRED_VALUE} LIMIT {FORGET_MAX}"
 _DELETE = "DELETE FROM callboard_entry WHERE namespace = ? AND type = ? AND id = ? AND key = ?"
 
 
@@ -23,14 +34,16 @@ def list_expired(
 ) -> list[Place]:
     """Return up to `FORGET_MAX` expired receipts of a range of actors, which is given by types and ids."""
     [now_ms] = connection.execute(f"SELECT {NOW_MS}").fetchone()
-    used_ms, end = now_ms - min(after_ms, GRACE_MS), encode_expiry(now_ms - GRACE_MS)
-    return connection.execute(_EXPIRED, (namespace, *after, *last, used_ms, EXPIRIES.first, end, FORGET_MAX)).fetchall()
+    idle, until_ms = (namespace, *after, *last, now_ms - min(after_ms, GRACE_MS)), now_ms - GRACE_MS
+    indexed = (*idle, EXPIRIES.first, encode_expiry(until_ms))
+    generated = (*idle, GENERATED_KEYS.first, GENERATED_KEYS.end, until_ms.to_bytes(EXPIRY_BYTES))
+    return connection.execute(_EXPIRED, (*indexed, *generated)).fetchall()
 
 
 def remove_receipts(expired: list[Place], connection: sqlite3.Connection) -> int:
     """Remove the receipts that `list_expired` has found, and return how many still existed."""
-    removed = 0
-    for *actor, index in expired:
-        if connection.execute(_DELETE, (*actor, index)).rowcount:  # otherwise the key may have a new receipt by now
-            removed += connection.execute(_DELETE, (*actor, split_expiry(index)[1])).rowcount
-    return removed
+    # If a row of the index is gone, its key may have a new receipt by now, so `all` stops there.
+    return sum(
+        all(connection.execute(_DELETE, (*actor, row)).rowcount for row in list_rows(entry))
+        for *actor, entry in expired
+    )
