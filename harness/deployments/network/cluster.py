@@ -58,6 +58,10 @@ class Cluster:
         for name in (*REPLICAS, *HOSTS, CALLER):
             self.network.plug(name)
         await self.run_cli("new", "shop")
+        # With remote replicas, a host must name its store. These machines share a file system, so a file will do.
+        program = self.directory / "shop" / "app.py"
+        source = program.read_text().replace("PostgresStore, ", "PostgresStore, SqliteStore, ")
+        program.write_text(source.replace("if url else None", "if url else SqliteStore('callboard-state.db')"))
         owners = [f"--host={NAMESPACE}/{WORKLOAD}", f"--client={NAMESPACE}/{CALLER}", "--operator=ada"]
         await self.run_cli("certificates", "certs", *owners, *(f"--replica={name}" for name in REPLICAS))
 
