@@ -1,13 +1,12 @@
-"""Runs a release from the git history, and saves what it stores as tests/releases/VERSION.tar.xz.
+"""Runs this checkout, and saves what it stores as tests/releases/VERSION.tar.xz.
 
-    python -m tests.releases.freeze VERSION
+    python -m tests.releases.freeze
 
 It needs etcd and PostgreSQL. It never replaces an archive.
 """
 
 import asyncio
 import json
-import os
 import shutil
 import subprocess
 import sys
@@ -16,23 +15,23 @@ import tempfile
 from base64 import b64encode
 from pathlib import Path
 
+from callboard import __version__
 from callboard.protos.generated import admin_pb2
 from harness.cluster.etcd import EtcdCluster
 from harness.cluster.postgres import PostgresServer, find_postgres
 from harness.cluster.processes import REPOSITORY, Cluster
-from harness.deployments.runbooks.earlier_wheel import RELEASES, unpack_wheel
 
 DIRECTORY = Path(__file__).parent
 CORDONED = {f"spare-{number}" for number in range(30)}
 """Enough changes for a snapshot, and for a log after it."""
 
 
-async def fill(cluster: Cluster, place: str, environment: dict[str, str], backup: Path) -> None:
+async def fill(cluster: Cluster, place: str, backup: Path) -> None:
     (replica,) = cluster.servers
 
     async def run(*arguments: str) -> None:
         command = [sys.executable, "-m", *arguments]
-        await asyncio.to_thread(subprocess.run, command, env=environment, cwd="/", check=True)
+        await asyncio.to_thread(subprocess.run, command, cwd=REPOSITORY, check=True)
 
     await run("tests.releases.program", replica.address, place)
     for name in sorted(CORDONED):
@@ -42,17 +41,15 @@ async def fill(cluster: Cluster, place: str, environment: dict[str, str], backup
     await replica.stop()
 
 
-async def freeze(version: str, work: Path, data: Path) -> None:
-    environment = {"PYTHONPATH": f"{unpack_wheel(RELEASES[version], work)}{os.pathsep}{REPOSITORY}"}
-    async with Cluster(1, flags=["--raft-snapshot-entries=20"], environment=environment) as cluster:
-        assert (await cluster.servers[0].status()).callboard_version.startswith(version)
-        await fill(cluster, str(data / "state.db"), environment, data / "backup")
+async def freeze(work: Path, data: Path) -> None:
+    async with Cluster(1, flags=["--raft-snapshot-entries=20"]) as cluster:
+        await fill(cluster, str(data / "state.db"), data / "backup")
         shutil.copytree(cluster.servers[0].data_dir, data / "raft")
     with EtcdCluster(work / "etcd") as etcd, PostgresServer() as server:
         dsn = server.new_database()
         program = ["tests.releases.frequent_snapshots"]
-        async with Cluster(1, "etcd", flags=etcd.flags, environment=environment, program=program) as cluster:
-            await fill(cluster, dsn, environment, work / "backup")
+        async with Cluster(1, "etcd", flags=etcd.flags, program=program) as cluster:
+            await fill(cluster, dsn, work / "backup")
             shutil.copytree(cluster.servers[0].data_dir, data / "etcd")
         everything = b64encode(b"\0").decode()
         found = etcd.call_gateway("/v3/kv/range", {"key": everything, "range_end": everything})["kvs"]
@@ -68,15 +65,15 @@ def remove_owner(member: tarfile.TarInfo) -> tarfile.TarInfo:
     return member
 
 
-def main(version: str) -> None:
-    if (path := DIRECTORY / f"{version}.tar.xz").exists():
+def main() -> None:
+    if (path := DIRECTORY / f"{__version__}.tar.xz").exists():
         sys.exit(f"{path} exists, and what a release has stored does not change")
     with tempfile.TemporaryDirectory() as work, tempfile.TemporaryDirectory() as data:
-        asyncio.run(freeze(version, Path(work), Path(data)))
+        asyncio.run(freeze(Path(work), Path(data)))
         with tarfile.open(path, "x:xz") as archive:
             for each in sorted(Path(data).iterdir()):
                 archive.add(each, each.name, filter=remove_owner)
 
 
 if __name__ == "__main__":
-    main(*sys.argv[1:])
+    main()

@@ -1,20 +1,20 @@
-"""Actors that every release can run. As a program, it stores them. Arguments: replica address, DSN or SQLite file.
+"""The actors in the archives. As a program, it stores them. Arguments: replica address, DSN or SQLite file.
 
 The archives beside this file were written with these classes, so change them only as the guide allows for stored data.
 """
 
 import sys
 from dataclasses import dataclass, field
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from uuid import UUID
 
-import callboard.host
-from callboard.host import Actor, Host, PostgresStore, SqliteStore, method, persistent, run
+from pydantic import BaseModel
 
-HAS_ENTRIES = hasattr(callboard.host, "entries")
-"""Entries and messages came with 1.1.0."""
+from callboard.host import Actor, ActorFailedError, Host, PostgresStore, SqliteStore, entries, method, persistent, run
+
 NAME = "zoë/1"
+DUE = "2026-01-02T03:04:05+05:30"
 CENTURY_MS = 36_500 * 86_400_000
 
 
@@ -49,22 +49,20 @@ class Inbox(Actor):
 
 class Profile(Actor):
     details = persistent(Details)
-    if HAS_ENTRIES:
-        sends_messages = True
-        by_number = callboard.host.entries("by_number", int, Details)
-        by_name = callboard.host.entries("by_name", str, int)
+    sends_messages = True  # entries and messages are in the archives from 1.1.0 on
+    by_number = entries("by_number", int, Details)
+    by_name = entries("by_name", str, int)
 
     @method
     async def fill(self) -> None:
         self.details = DETAILS
         await self.context.remind("once", due_ms=CENTURY_MS, payload=b"payload")
         await self.context.remind("yearly", schedule="0 3 1 1 * Europe/Berlin")
-        if HAS_ENTRIES:
-            for number in (-1, 300):
-                await self.by_number.put(number, DETAILS)
-            await self.by_name.put("ü", 1)
-            for letter in "ab":
-                await self.context.send(Inbox, NAME).add(letter)
+        for number in (-1, 300):
+            await self.by_number.put(number, DETAILS)
+        await self.by_name.put("ü", 1)
+        for letter in "ab":
+            await self.context.send(Inbox, NAME).add(letter)
 
     @method
     async def read(self) -> tuple[Details, dict[str, bytes], dict[int, Details], int | None]:
@@ -85,14 +83,57 @@ class Blob(Actor):
         return await self.context.load_bytes()
 
 
+class Line(BaseModel):
+    count: int = 1
+    note: str = ""
+
+
+@dataclass
+class Basket:
+    lines: list[Line] = field(default_factory=list)
+    latest: Line | None = None
+    due: datetime | None = None
+
+
+class Order(Actor):
+    """In the archives from 2.0.0 on: receipts, a shared object, an unset field and a UTC offset."""
+
+    basket = persistent(Basket)
+
+    @method(idempotent=timedelta(milliseconds=CENTURY_MS))
+    async def add(self, count: int, tags: set[str]) -> int:
+        if count < 0:
+            raise ValueError(f"declined after {len(self.basket.lines)} lines")
+        self.basket.lines.append(line := Line(count=count))
+        self.basket.latest, self.basket.due = line, datetime.fromisoformat(DUE)
+        return len(self.basket.lines)
+
+    @method
+    async def describe(self) -> tuple[int, bool, set[str], str]:
+        lines, latest, due = self.basket.lines, self.basket.latest, self.basket.due
+        return len(lines), latest is lines[-1], latest.model_fields_set, due.isoformat()
+
+
+async def add_with_keys(host: Host) -> tuple[int, str]:
+    """Make two calls with keys, and return their answers."""
+    added = await host.client.actor(Order, NAME, idempotency_key="added").add(2, {"a", "b"})
+    try:
+        await host.client.actor(Order, NAME, idempotency_key="declined").add(-1, set())
+    except ActorFailedError as error:
+        return added, error.text
+    raise AssertionError("the call was not declined")
+
+
 def open_store(place: str) -> PostgresStore | SqliteStore:
     return PostgresStore(place) if "://" in place else SqliteStore(place)
 
 
 async def fill(cluster: str, place: str) -> None:
-    async with Host(name="writer", cluster=cluster, actors=[Profile, Blob], store=open_store(place)) as host:
+    async with Host(name="writer", cluster=cluster, actors=[Profile, Blob, Order], store=open_store(place)) as host:
         await host.client.actor(Profile, NAME).fill()
         await host.client.actor(Blob, NAME).fill()
+        await add_with_keys(host)
+        await host.client.actor(Order, NAME).add(3, set())
 
 
 if __name__ == "__main__":

@@ -14,10 +14,10 @@ from callboard.host import CallSettings, Host, HostSettings
 from callboard.protos.generated import admin_pb2
 from harness.cluster.etcd import EtcdCluster
 from harness.cluster.processes import Cluster, ServerProcess, run_command, wait_until
-from harness.deployments.runbooks.earlier_wheel import RELEASES
 from tests.releases.freeze import CORDONED, DIRECTORY
-from tests.releases.program import DETAILS, NAME, Blob, Inbox, Profile, open_store
+from tests.releases.program import DETAILS, DUE, NAME, Blob, Inbox, Order, Profile, add_with_keys, open_store
 
+RELEASES = ["1.0.0", "1.1.0", "1.1.1"]
 pytestmark = [pytest.mark.process, pytest.mark.parametrize("version", RELEASES)]
 
 
@@ -44,12 +44,16 @@ async def check_marks(replica: ServerProcess) -> None:
 
 async def check_actors(replica: ServerProcess, place: str, version: str) -> None:
     settings = HostSettings(calls=CallSettings(timeout_ms=120_000))
-    host = Host(cluster=replica.address, actors=[Profile, Blob, Inbox], store=open_store(place), settings=settings)
+    actors = [Profile, Blob, Inbox, Order]
+    host = Host(cluster=replica.address, actors=actors, store=open_store(place), settings=settings)
     await host.start()
     try:
         entries = ({}, None) if version == "1.0.0" else ({-1: DETAILS, 300: DETAILS}, 1)
         assert await host.client.actor(Profile, NAME).read() == (DETAILS, {"once": b"payload", "yearly": b""}, *entries)
         assert await host.client.actor(Blob, NAME).read() == b"raw"
+        if not version.startswith("1."):
+            assert await add_with_keys(host) == (1, "declined after 1 lines")
+            assert await host.client.actor(Order, NAME).describe() == (2, True, {"count"}, DUE)
 
         async def has_letters() -> bool:
             return await host.client.actor(Inbox, NAME).read() == ([] if version == "1.0.0" else ["a", "b"])
