@@ -164,6 +164,18 @@ def test_the_readmes_actor_keeps_its_state_between_runs(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+def test_dev_raises_the_feature_level_only_on_request(tmp_path: Path) -> None:
+    """All projects share the data directory, and one of them may still use an older release."""
+    (directory := tmp_path / "shop").mkdir()
+    dev = (sys.executable, "-m", "callboard", "dev", "--port=0", "--console-port=0")
+    status = (sys.executable, "-m", "callboard", "status")
+    assert "feature level 1" in run_to_completion(directory, *dev, "--feature-level=1", "--", *status).stdout
+    assert "feature level 1" in run_to_completion(directory, *dev, "--", *status).stdout
+    wait = ("timeout", str(DEADLINE_S), "sh", "-c", 'until "$@" | grep "feature level 2"; do :; done', "sh", *status)
+    assert "feature level 2" in run_to_completion(directory, *dev, "--feature-level=2", "--", *wait).stdout
+
+
+@pytest.mark.slow
 def test_dev_hides_production_settings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """`callboard dev` must unset the listen address along with the TLS variables, or a host would be exposed."""
     monkeypatch.setenv("CALLBOARD_TLS_KEY_FILE", "production.key")

@@ -13,6 +13,7 @@ import click
 from callboard import __version__
 from callboard.cli.terminal import echo
 from callboard.cli.types import make_command_argument
+from callboard.core.state.feature_levels import KNOWN_FEATURE_LEVEL
 from callboard.transport.listener import AddressError, check_can_bind
 from callboard.util.addresses import LOOPBACK
 from callboard.util.stderr import queue_stderr
@@ -34,10 +35,22 @@ CONSOLE_PORT = 8080
 @click.option(
     "--data-dir", type=click.Path(path_type=Path), help="Data directory.  [default: ~/.local/state/callboard/dev]"
 )
+@click.option(
+    "--feature-level",
+    type=click.IntRange(1, KNOWN_FEATURE_LEVEL),
+    help="Upgrade the data directory to this feature level. Releases that lack it can then no longer use the "
+    "directory.  [default: the latest for a new directory, otherwise unchanged]",
+)
 @make_command_argument(required=False)
 @click.pass_context
 def dev(
-    context: click.Context, port: int, console_port: int | None, data_dir: Path | None, command: tuple[str, ...]
+    context: click.Context,
+    *,
+    port: int,
+    console_port: int | None,
+    data_dir: Path | None,
+    feature_level: int | None,
+    command: tuple[str, ...],
 ) -> None:
     """Run a local development server.
 
@@ -70,7 +83,7 @@ def dev(
     echo(f"callboard {__version__} is starting a server {where}{then}", err=bool(command))
     from callboard.cli.dev_server import serve
 
-    context.exit(serve(port, console_port, data_dir, command))
+    context.exit(serve(port, console_port, data_dir, feature_level, command))
 
 
 def _find_state_home() -> Path:
