@@ -110,11 +110,21 @@ async def test_hosts_of_a_new_cluster_start_with_the_newest_level() -> None:
         assert cluster.hosts["host-1"]._membership.feature_level == PRESENT
 
 
+@pytest.mark.parametrize("replicas", [1, 3])
+async def test_new_cluster_keeps_its_level_if_its_first_leader_soon_ends(
+    replicas: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(upgrade, "REPORT_S", 60)
+    async with ActorTestCluster([Cart], hosts=1, replicas=replicas) as cluster:
+        (leader,) = (name for name, each in cluster.replicas.items() if each.leads())
+        await cluster.kill(leader)
+        await cluster.start_replica(leader)
+        await cluster.advance(10_000)
+        assert {each.state.feature_level for each in cluster.replicas.values()} == {PRESENT}
+
+
 async def test_connected_hosts_learn_of_a_raised_level(monkeypatch: pytest.MonkeyPatch) -> None:
     async with ActorTestCluster([Cart], hosts=1) as cluster:
-        await cluster.advance(5000)
-        await cluster.kill("replica-1")  # its next epoch is not the cluster's first
-        await cluster.start_replica("replica-1")
         await cluster.advance(5000)
         membership, epoch = cluster.hosts["host-1"]._membership, cluster.replicas["replica-1"].leader_epoch
         streams_ended = membership.runner.connection.streams_ended
