@@ -116,6 +116,14 @@ async def test_forget_unused_removes_the_expired_receipts_of_idle_actors(store: 
 
 
 @DATABASES
+async def test_forget_unused_removes_overdue_receipts_of_an_actor_in_use(store: StateStore) -> None:
+    """After a move, an actor that gets only ordinary calls does not sweep."""
+    await write(store, KEY, 0, make_rows("k", -700) | make_rows("generated", -700), value=b"state")
+    await store.forget_unused("shop")
+    assert await store.read_entries(KEY, 1, EVERYTHING) == {}
+
+
+@DATABASES
 @pytest.mark.parametrize("expires_in_s", [-120, 60])
 @pytest.mark.parametrize("key", ["k", "generated"])
 async def test_deleted_actor_is_forgotten_after_its_receipts(store: StateStore, key: str, expires_in_s: int) -> None:

@@ -1,4 +1,4 @@
-"""Removes the expired receipts of idle actors from a PostgreSQL store."""
+"""Removes expired receipts from a PostgreSQL store."""
 
 from __future__ import annotations
 
@@ -14,23 +14,25 @@ from callboard.host.stores.receipts import (
     GENERATED_KEYS,
     GRACE_MS,
     NAME_START,
+    OVERDUE_MS,
     TIME_DIGITS,
 )
 
+_UNTIL_MS = f"{NOW_MS} - CASE WHEN a.used_ms <= {NOW_MS} - $4 THEN {GRACE_MS} ELSE {OVERDUE_MS} END"
 _KEYS = "SELECT e.key FROM callboard_entry e WHERE (e.namespace, e.type, e.id) = ($1, a.type, a.id)"
 _EXPIRED = f"""
-    {_KEYS} AND e.key >= $5 AND e.key < $5 || lpad(to_hex({NOW_MS} - {GRACE_MS}), {TIME_DIGITS}, '0')::bytea
+    {_KEYS} AND e.key >= $5 AND e.key < $5 || lpad(to_hex({_UNTIL_MS}), {TIME_DIGITS}, '0')::bytea
     UNION ALL {_KEYS} AND e.key >= $6 AND e.key < $7
-        AND substr(e.value, {EXPIRY_START + 1}, {EXPIRY_BYTES}) < int8send({NOW_MS} - {GRACE_MS})"""
+        AND substr(e.value, {EXPIRY_START + 1}, {EXPIRY_BYTES}) < int8send({_UNTIL_MS})"""
 _REMOVE = f"""
-WITH idle AS (
+WITH actors AS (
     SELECT locked.* FROM unnest($2::text[], $3::text[]) AS page (type, id), LATERAL (
-        SELECT a.type, a.id FROM callboard_actor a WHERE (a.namespace, a.type, a.id) = ($1, page.type, page.id)
-            AND a.used_ms <= {NOW_MS} - $4 AND EXISTS ({_EXPIRED})
+        SELECT a.type, a.id, a.used_ms FROM callboard_actor a
+        WHERE (a.namespace, a.type, a.id) = ($1, page.type, page.id) AND EXISTS ({_EXPIRED})
         FOR UPDATE SKIP LOCKED
     ) locked
 ), expired AS (
-    SELECT a.type, a.id, page.key FROM idle a, LATERAL ({_EXPIRED} LIMIT {FORGET_MAX}) page LIMIT {FORGET_MAX}
+    SELECT a.type, a.id, page.key FROM actors a, LATERAL ({_EXPIRED} LIMIT {FORGET_MAX}) page LIMIT {FORGET_MAX}
 ), removed AS (
     DELETE FROM callboard_entry e USING expired x WHERE (e.namespace, e.type, e.id, e.key) = ($1, x.type, x.id, x.key)
     RETURNING e.type, e.id, e.key

@@ -24,6 +24,8 @@ EXPIRY_START, EXPIRY_BYTES = 5, 8
 """Where the value of every version of a receipt has its expiry, as a big-endian number. SQL can read it there."""
 GRACE_MS = 60_000
 """A receipt outlives its expiry by this much, which allows for clocks that differ."""
+OVERDUE_MS = 600_000
+"""How long `forget_unused` lets an actor that is in use remove its own receipts, so as not to delay its commits."""
 FORGET_MAX = 10_000
 """How many receipts `forget_unused` removes in one transaction."""
 

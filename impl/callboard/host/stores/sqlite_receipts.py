@@ -1,4 +1,4 @@
-"""Removes the expired receipts of idle actors from an SQLite store."""
+"""Removes expired receipts from an SQLite store."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from callboard.host.stores.receipts import (
     FORGET_MAX,
     GENERATED_KEYS,
     GRACE_MS,
+    OVERDUE_MS,
     encode_expiry,
     list_rows,
 )
@@ -20,12 +21,12 @@ from callboard.host.stores.sqlite_schema import NOW_MS
 Place: TypeAlias = tuple[str, str, str, bytes]
 """The namespace, type, id and key of a generated key's receipt, or of a row in the index of expiries."""
 
-_IN_RANGE = """
+_ROWS = """
 SELECT namespace, type, id, key FROM callboard_actor CROSS JOIN callboard_entry USING (namespace, type, id)
-WHERE namespace = ? AND (type, id) > (?, ?) AND (type, id) <= (?, ?)
-    AND used_ms <= ? AND key >= ? AND key < ?"""
-_HAS_EXPIRED_VALUE = f"substr(callboard_entry.value, {EXPIRY_START + 1}, {EXPIRY_BYTES}) < ?"
-_EXPIRED = f"{_IN_RANGE} UNION ALL {_IN_RANGE} AND {_HAS_EXPIRED_VALUE} LIMIT {FORGET_MAX}"
+WHERE namespace = ? AND (type, id) > (?, ?) AND (type, id) <= (?, ?) AND key >= ?"""
+_UNTIL = "iif(used_ms <= ?, ?, ?)"
+_EXPIRY = f"substr(callboard_entry.value, {EXPIRY_START + 1}, {EXPIRY_BYTES})"
+_EXPIRED = f"{_ROWS} AND key < {_UNTIL} UNION ALL {_ROWS} AND key < ? AND {_EXPIRY} < {_UNTIL} LIMIT {FORGET_MAX}"
 _DELETE = "DELETE FROM callboard_entry WHERE namespace = ? AND type = ? AND id = ? AND key = ?"
 
 
@@ -34,9 +35,16 @@ def list_expired(
 ) -> list[Place]:
     """Return up to `FORGET_MAX` expired receipts of a range of actors, which is given by types and ids."""
     [now_ms] = connection.execute(f"SELECT {NOW_MS}").fetchone()
-    idle, until_ms = (namespace, *after, *last, now_ms - min(after_ms, GRACE_MS)), now_ms - GRACE_MS
-    indexed = (*idle, EXPIRIES.first, encode_expiry(until_ms))
-    generated = (*idle, GENERATED_KEYS.first, GENERATED_KEYS.end, until_ms.to_bytes(EXPIRY_BYTES))
+    actors, idle_ms = (namespace, *after, *last), now_ms - min(after_ms, GRACE_MS)
+    times = now_ms - GRACE_MS, now_ms - OVERDUE_MS
+    indexed = (*actors, EXPIRIES.first, idle_ms, *map(encode_expiry, times))
+    generated = (
+        *actors,
+        GENERATED_KEYS.first,
+        GENERATED_KEYS.end,
+        idle_ms,
+        *(each.to_bytes(EXPIRY_BYTES) for each in times),
+    )
     return connection.execute(_EXPIRED, (*indexed, *generated)).fetchall()
 
 
