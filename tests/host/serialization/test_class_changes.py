@@ -3,7 +3,7 @@
 import asyncio
 from dataclasses import dataclass, make_dataclass
 from enum import Enum, Flag
-from typing import Annotated, Any, NamedTuple
+from typing import Annotated, Any, NamedTuple, TypedDict
 
 import msgspec
 import pydantic
@@ -122,6 +122,13 @@ async def test_reordered_tuple_is_refused_until_the_version_rises():
     assert await deploy(store, new) == "[Reordered(credit=0, debit=5)]"
 
 
+async def test_list_cannot_become_a_set_until_the_version_rises():
+    store = await fill(declare(list[str], lambda _: ["tea", "tea"]))
+    with pytest.raises(HostRefusedError, match="a set would drop the order and the duplicates of a stored list"):
+        await deploy(store, declare(set[str]))
+    assert await deploy(store, declare(set[str], version=2, upgrade=lambda _, stored: stored)) == "{'tea'}"
+
+
 async def test_reordered_tuple_in_entries_is_refused():
     store = await fill(counter("Box", log=entries("log", int, Totals)))
     assert "version 1 of its entries 'log'" in await register(store, counter("Box", log=entries("log", int, Reordered)))
@@ -156,6 +163,10 @@ def open_model(*names):
     return pydantic.create_model("Open", __config__={"extra": "allow"}, **dict.fromkeys(names, (int, 0)))
 
 
+def optional_keys(*names):
+    return TypedDict("Options", dict.fromkeys(names, str), total=False)
+
+
 @dataclass
 class Tree:
     totals: Totals
@@ -180,6 +191,10 @@ def compare(old, new):
         (Tree, holder(totals=Totals, children=list[holder(totals=Reordered)])),
         (Enum("Step", {"A": 1, "B": 2}), Enum("Step", {"A": 1, "C": 2, "B": 3})),
         (open_model("count"), open_model("total")),
+        (optional_keys("coupon"), optional_keys("voucher")),
+        (holder(coupon=str | msgspec.UnsetType), holder(voucher=str | msgspec.UnsetType)),
+        (holder(a=list[str] | None), holder(a=set[str] | None)),
+        (dict[str, tuple[int, ...]], dict[str, frozenset[int]]),
     ],
 )
 def test_change_of_meaning_is_found(old, new):
@@ -198,6 +213,10 @@ def test_change_of_meaning_is_found(old, new):
         (Enum("Plan", {"V1": 1, "LATEST": 1}), Enum("Plan", {"V1": 1, "V2": 2, "LATEST": 2})),
         (Flag("Right", {"R": 1, "W": 2, "ALL": 3}), Flag("Right", {"R": 1, "W": 2, "X": 4, "RW": 3, "ALL": 7})),
         (open_model("count"), open_model("count", "total")),
+        (optional_keys("coupon"), optional_keys("coupon", "voucher")),
+        (optional_keys("coupon", "voucher"), optional_keys("coupon")),
+        (holder(a=list[str]), holder(a=tuple[str, ...], b=set[str])),
+        (set[str], list[str]),
     ],
 )
 def test_harmless_change_is_accepted(old, new):

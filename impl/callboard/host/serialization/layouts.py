@@ -1,20 +1,22 @@
 """Describes and compares those parts of a stored type whose meaning the stored values do not show.
 
 A value names its fields, so a load can detect most changes of a class. It cannot detect that the fields of a tuple or
-the members of an enum have traded places, or that a model which accepts any field has renamed one.
+the members of an enum have traded places, that a list has become a set, or that a class has renamed a field which it
+can do without.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Set as AbstractSet
 from enum import Enum
-from typing import Any, Union
+from typing import Any, Literal, Union
 
 import msgspec
 
 from callboard.host.common import pydantic_internals
 from callboard.host.serialization.encoding import encode
-from callboard.host.serialization.type_hints import Shape, get_attributes, is_subclass
+from callboard.host.serialization.type_hints import Shape, get_attributes, is_subclass, is_typed_dict
 
 
 class Node(msgspec.Struct, omit_defaults=True):
@@ -24,7 +26,9 @@ class Node(msgspec.Struct, omit_defaults=True):
     codes: dict[str, str] = {}
     """What is stored instead of each name: a field's position, or a member's value."""
     open_fields: list[str] = []
-    """The fields of a model that keeps undeclared ones, and has no validator that could migrate them."""
+    """The fields of a class that keeps undeclared ones or may omit some, and has no validator to migrate them."""
+    array: Literal["", "sequence", "set"] = ""
+    """What a stored array is read as."""
     parts: dict[str, list[int]] = {}
     """The nodes that can be in each field or item, as indexes into the layout."""
 
@@ -39,7 +43,7 @@ def build_layout(shape: Shape) -> Layout:
     indexes = {each: index for index, each in enumerate(shapes, start=1)}
     layout = [Node("", parts={"": list(indexes.values())})] if shapes else []
     for each in shapes:
-        node = Node(getattr(each.kind, "__name__", ""), _list_codes(each.kind), _list_open_fields(each))
+        node = _describe(each)
         for key, part in _name_parts(each):
             for member in _list_alternatives(part):
                 if member not in indexes:
@@ -50,9 +54,18 @@ def build_layout(shape: Shape) -> Layout:
     return layout
 
 
+def _describe(shape: Shape) -> Node:
+    node = Node(getattr(shape.kind, "__name__", ""), _list_codes(shape.kind), _list_open_fields(shape))
+    if shape.parts and not shape.has_fields and is_subclass(shape.kind, Sequence):
+        node.array = "sequence"
+    elif is_subclass(shape.kind, AbstractSet):
+        node.array = "set"
+    return node
+
+
 def _list_alternatives(shape: Shape, outer: tuple[Shape, ...] = ()) -> dict[Shape, None]:
     """Return the members of a union, or the shape itself, if they contain anything to record."""
-    if shape in outer or not any(_list_codes(each.kind) or _list_open_fields(each) for each in shape.walk()):
+    if shape in outer or all(node == Node(node.name) for node in map(_describe, shape.walk())):
         return {}
     if shape.kind is not Union and not pydantic_internals.is_root_model(shape.kind):
         return {shape: None}
@@ -84,9 +97,14 @@ def _list_codes(kind: Any) -> dict[str, str]:
 
 def _list_open_fields(shape: Shape) -> list[str]:
     is_open = pydantic_internals.is_model(shape.kind) and shape.kind.model_config.get("extra") == "allow"
-    return (
-        sorted(shape.parts) if is_open and not pydantic_internals.reads_raw_fields(shape.kind, shape.metadata) else []
-    )
+    may_omit = shape.has_fields and (is_typed_dict(shape.kind) or any(map(_may_be_unset, shape.parts.values())))
+    if not (is_open or may_omit) or pydantic_internals.reads_raw_fields(shape.kind, shape.metadata):
+        return []
+    return sorted(name for name, _ in _name_parts(shape))
+
+
+def _may_be_unset(shape: Shape) -> bool:
+    return shape.kind is Union and any(each.kind is msgspec.UnsetType for each in shape.parts.values())
 
 
 def find_conflict(old: Layout, new: Layout) -> str | None:
@@ -116,6 +134,8 @@ def _compare(old: Node, new: Node) -> str | None:
     removed, added = sorted({*old.open_fields} - {*new.open_fields}), sorted({*new.open_fields} - {*old.open_fields})
     if removed and added:
         return f"{new.name} replaces `{removed[0]}` by `{added[0]}`, which would start empty. Declare both"
+    if (old.array, new.array) == ("sequence", "set"):
+        return f"a {new.name} would drop the order and the duplicates of a stored {old.name}. Restore the former type"
     return None
 
 
