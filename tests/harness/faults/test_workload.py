@@ -93,10 +93,11 @@ async def test_only_definite_errors_are_recorded_as_failed() -> None:
         (ActorFailedError("ZeroDivisionError", "oops"), Outcome.INFO),
         (OutcomeUnknownError("gone"), Outcome.INFO),
         (TimeoutError(), Outcome.INFO),
+        (ActorFailedError("StoreUnavailableError", "the connection was closed during the commit"), Outcome.INFO),
     ):
         assert await caller.record_operation("append", "list/k", 1, raising(error)) is outcome
     processes = [operation.process for operation in recorder.history().operations]
-    assert processes == [1, 1, 1, 1, 2, 3], "a caller needs a new process id after an unknown outcome"
+    assert processes == [1, 1, 1, 1, 2, 3, 4], "a caller needs a new process id after an unknown outcome"
 
 
 @pytest.mark.parametrize(
