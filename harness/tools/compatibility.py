@@ -99,7 +99,7 @@ VARIANTS = {
     "postgresql-14": Variant(POSTGRES_TESTS, Program("postgres", "postgresql", "14.23")),
     "postgresql-18": Variant(POSTGRES_TESTS, Program("postgres", "postgresql", "18.6")),
     "etcd-3.4": Variant(ETCD_TESTS, Program("etcd", "etcd", "3.4.23")),
-    "etcd-3.5": Variant(ETCD_TESTS, Program("etcd", "etcd", "3.5.30")),
+    "etcd-3.5": Variant(ETCD_TESTS, Program("etcd", "etcd", "3.5.16")),
     "opentelemetry": Variant(AGENT_TESTS, agent="opentelemetry", groups=["opentelemetry"]),
     "sentry": Variant(AGENT_TESTS, agent="sentry"),
     "sentry-2": Variant("tests/host/test_agents.py -k sentry", groups=["sentry-2"]),
