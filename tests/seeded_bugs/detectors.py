@@ -129,7 +129,10 @@ def traces(bug: Bug, limits: Limits) -> Finding:
         return NOT_APPLICABLE
     count = 0
     # Try a few seeds for every specification first, because they find most bugs.
-    for seeds, name in product((range(limits.seeds)[:FIRST_RUNS], range(limits.seeds)[FIRST_RUNS:]), TRACED[bug.part]):
+    rounds = [range(limits.seeds)[:FIRST_RUNS], range(limits.seeds)[FIRST_RUNS:]]
+    if bug.name in REQUIRED_DETECTORS["traces"]:  # some show in only one run of ten, and chance must not fail the check
+        rounds.append(range(limits.seeds, 4 * limits.seeds))
+    for seeds, name in product(rounds, TRACED[bug.part]):
         subject, found = SUBJECTS[name], TraceSet()
         for seed in seeds:
             with inject_bug(bug):
