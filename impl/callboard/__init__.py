@@ -4,4 +4,4 @@ from __future__ import annotations
 
 from callboard.util import forks as forks
 
-__version__ = "1.1.1"
+__version__ = "2.0.0"

@@ -17,7 +17,7 @@ from harness.cluster.processes import Cluster, ServerProcess, run_command, wait_
 from tests.releases.freeze import CORDONED, DIRECTORY
 from tests.releases.program import DETAILS, DUE, NAME, Blob, Inbox, Order, Profile, add_with_keys, open_store
 
-RELEASES = ["1.0.0", "1.1.0", "1.1.1"]
+RELEASES = ["1.0.0", "1.1.0", "1.1.1", "2.0.0"]
 pytestmark = [pytest.mark.process, pytest.mark.parametrize("version", RELEASES)]
 
 
