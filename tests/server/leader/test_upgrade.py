@@ -27,7 +27,7 @@ from callboard.testing import ActorTestCluster
 from harness.cluster.certificates import CertificateAuthority
 from harness.cluster.etcd import EtcdCluster
 from tests.support.cart import Cart
-from tests.support.replicas import run_replica_group, until
+from tests.support.replicas import callboard, memory_settings, run_replica, run_replica_group, until
 
 PRESENT = feature_levels.KNOWN_FEATURE_LEVEL
 
@@ -121,6 +121,23 @@ async def test_new_cluster_keeps_its_level_if_its_first_leader_soon_ends(
         await cluster.start_replica(leader)
         await cluster.advance(10_000)
         assert {each.state.feature_level for each in cluster.replicas.values()} == {PRESENT}
+
+
+@pytest.mark.parametrize("wanted", [0, 1])
+@pytest.mark.parametrize("use", ["namespace", "restore"])
+async def test_operator_who_uses_a_cluster_first_gives_it_its_level(
+    use: str, wanted: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(upgrade.Upgrade, "find_pending", lambda _self: (0, []))  # as if a replica were still down
+    async with run_replica(evolve(memory_settings(), feature_level=wanted)) as replica:
+        await replica.wait_for_leader_epoch()
+        assert replica.state.feature_level == 1
+        if use == "namespace":
+            await callboard(replica, "namespace", "create", "shop")
+        else:
+            await replica.admin.restorer.restore(encode_state(ReplicatedState()), 0)
+        assert not replica.state.is_new
+        assert replica.state.feature_level == (wanted or PRESENT)
 
 
 async def test_connected_hosts_learn_of_a_raised_level(monkeypatch: pytest.MonkeyPatch) -> None:
