@@ -7,6 +7,7 @@ changing it.
 from __future__ import annotations
 
 from callboard.core.hosts.host_events import HeldGrant
+from callboard.host.cleaner import Cleaner
 from callboard.host.driver import HostRunner
 from callboard.host.membership import Membership
 from callboard.host.probes import Prober
@@ -17,10 +18,11 @@ from callboard.host.runtime.runtime import Runtime
 class HostInternals:
     """Answers a test cluster's questions about a host that has started."""
 
-    def __init__(self, membership: Membership, runtime: Runtime, prober: Prober) -> None:
+    def __init__(self, membership: Membership, runtime: Runtime, prober: Prober, cleaner: Cleaner) -> None:
         self._membership = membership
         self._runtime = runtime
         self._prober = prober
+        self._cleaner = cleaner
 
     @property
     def incarnation(self) -> int:
@@ -56,6 +58,6 @@ class HostInternals:
     def list_periodic_parts(self) -> list[object]:
         """Return the objects whose timers keep firing in an idle host.
 
-        They renew the lease, poll the store's ownership record and probe the host's health.
+        They renew the lease, poll the store's ownership record, probe the host's health and clean up the store.
         """
-        return [self.runner.timer, self.runner.store, self._prober]
+        return [self.runner.timer, self.runner.store, self._prober, self._cleaner]

@@ -116,6 +116,17 @@ async def test_forget_unused_removes_the_expired_receipts_of_idle_actors(store: 
 
 
 @DATABASES
+@pytest.mark.parametrize("key", ["k", "generated"])
+async def test_forget_unused_removes_only_what_has_expired_by_both_clocks(store: StateStore, key: str) -> None:
+    old, recent, new = make_rows(f"{key} 1", -7200), make_rows(f"{key} 2", -1800), make_rows(f"{key} 3", 1800)
+    await write(store, KEY, 0, old | recent | new, value=b"state")
+    now_ms = int(time.time()) * 1000
+    for expired_by_ms, kept in (0, old | recent | new), (now_ms - 3_600_000, recent | new), (now_ms + 3_600_000, new):
+        await store.forget_unused("shop", expired_by_ms=expired_by_ms)
+        assert await store.read_entries(KEY, 1, EVERYTHING) == kept
+
+
+@DATABASES
 async def test_forget_unused_removes_overdue_receipts_of_an_actor_in_use(store: StateStore) -> None:
     """After a move, an actor that gets only ordinary calls does not sweep."""
     await write(store, KEY, 0, make_rows("k", -700) | make_rows("generated", -700), value=b"state")
@@ -150,7 +161,7 @@ async def test_forget_unused_removes_more_than_one_transaction_may(store: StateS
 async def test_forget_unused_spares_a_key_that_was_used_again_meanwhile(store: SqliteStore) -> None:
     old, new = make_rows("k", -120), make_rows("k", 60)
     await write(store, KEY, 0, old, value=b"state")
-    expired = sqlite_receipts.list_expired("shop", ("", ""), ("Cart", "alice"), 0, store._connection)
+    expired = sqlite_receipts.list_expired("shop", ("", "", "Cart", "alice"), 0, None, store._connection)
     await write(store, KEY, 1, dict.fromkeys(old) | new)
     assert (len(expired), sqlite_receipts.remove_receipts(expired, store._connection)) == (1, 0)
     assert await store.read_entries(KEY, 2, EVERYTHING) == new

@@ -18,7 +18,8 @@ from callboard.host.stores.receipts import (
     TIME_DIGITS,
 )
 
-_UNTIL_MS = f"{NOW_MS} - CASE WHEN a.used_ms <= {NOW_MS} - $4 THEN {GRACE_MS} ELSE {OVERDUE_MS} END"
+_KEPT_MS = f"CASE WHEN a.used_ms <= {NOW_MS} - $4 THEN {GRACE_MS} ELSE {OVERDUE_MS} END"
+_UNTIL_MS = f"greatest(0, least({NOW_MS}, $8) - {_KEPT_MS})"
 _KEYS = "SELECT e.key FROM callboard_entry e WHERE (e.namespace, e.type, e.id) = ($1, a.type, a.id)"
 _EXPIRED = f"""
     {_KEYS} AND e.key >= $5 AND e.key < $5 || lpad(to_hex({_UNTIL_MS}), {TIME_DIGITS}, '0')::bytea
@@ -44,8 +45,12 @@ WITH actors AS (
 the index: if a host has done that since the snapshot, the key may have a new receipt."""
 
 
-async def remove_expired(connection: Session, namespace: str, actors: Sequence[Sequence[str]], after_ms: int) -> int:
+async def remove_expired(
+    connection: Session, namespace: str, actors: Sequence[Sequence[str]], after_ms: int, expired_by_ms: int | None
+) -> int:
     """Remove up to `FORGET_MAX` expired receipts of these actors, given by type and id, and return how many."""
     types, ids = zip(*actors, strict=True)
     ranges = EXPIRIES.first, GENERATED_KEYS.first, GENERATED_KEYS.end
-    return int(await connection.fetchval(_REMOVE, namespace, types, ids, min(after_ms, GRACE_MS), *ranges))
+    return int(
+        await connection.fetchval(_REMOVE, namespace, types, ids, min(after_ms, GRACE_MS), *ranges, expired_by_ms)
+    )

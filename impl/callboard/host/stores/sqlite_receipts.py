@@ -31,12 +31,17 @@ _DELETE = "DELETE FROM callboard_entry WHERE namespace = ? AND type = ? AND id =
 
 
 def list_expired(
-    namespace: str, after: tuple[str, str], last: tuple[str, str], after_ms: int, connection: sqlite3.Connection
+    namespace: str,
+    bounds: tuple[str, str, str, str],
+    after_ms: int,
+    expired_by_ms: int | None,
+    connection: sqlite3.Connection,
 ) -> list[Place]:
-    """Return up to `FORGET_MAX` expired receipts of a range of actors, which is given by types and ids."""
+    """Return up to `FORGET_MAX` expired receipts of the actors after one type and id, and up to another."""
     [now_ms] = connection.execute(f"SELECT {NOW_MS}").fetchone()
-    actors, idle_ms = (namespace, *after, *last), now_ms - min(after_ms, GRACE_MS)
-    times = now_ms - GRACE_MS, now_ms - OVERDUE_MS
+    actors, idle_ms = (namespace, *bounds), now_ms - min(after_ms, GRACE_MS)
+    until_ms = now_ms if expired_by_ms is None else min(now_ms, expired_by_ms)
+    times = [max(0, until_ms - kept_ms) for kept_ms in (GRACE_MS, OVERDUE_MS)]
     indexed = (*actors, EXPIRIES.first, idle_ms, *map(encode_expiry, times))
     generated = (
         *actors,
