@@ -9,7 +9,7 @@ from harness.traces.tracelines import Record
 def project(records: list[Record], label: str) -> Trace:
     """Return the trace of a run."""
     lines: list[Line] = []
-    current = None
+    current, deletes = None, False
     for record in records:
         line = {"name": record["event"], **{key: record[key] for key in record.keys() - {"event", "activation"}}}
         if line["name"] == "Activate":  # only the runtime knows when, and why, the previous activation has ended
@@ -17,5 +17,7 @@ def project(records: list[Record], label: str) -> Trace:
             current = record["activation"]
         elif record.get("activation", current) == current:
             lines += [line, {"name": "Drop"}] if line["name"] == "Reject" else [line]
-            current = None if line["name"] == "End" else current
+            deletes = line["deletes"] if line["name"] == "Send" else deletes
+            if line["name"] == "End" or (line["name"] == "Confirm" and deletes):
+                current = None
     return Trace(label, lines, {"changes": max(record.get("change", 0) for record in records)})
