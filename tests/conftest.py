@@ -8,7 +8,6 @@ import inspect
 import logging
 import os
 import signal
-import traceback
 from collections.abc import AsyncIterator, Callable, Generator, Iterator, Sequence
 from typing import Any
 
@@ -48,19 +47,6 @@ settings.register_profile("no-shrinking", settings.get_profile("usual"), phases=
 settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "usual"))
 
 
-def _format_without_parsing(record: logging.LogRecord) -> bool:
-    """Format asyncio's log of an unretrieved exception without carets (^^^) or chained causes. Keeps every record.
-
-    Python parses source lines to place carets. If the garbage collector frees a failed task while pytest parses a
-    module, the nested parse makes Python 3.11.2 raise "SystemError: AST constructor recursion depth mismatch".
-    """
-    if record.exc_info and "exception was never retrieved" in record.getMessage():
-        frames = traceback.extract_tb(record.exc_info[2])
-        places = [(each.filename, each.lineno or 0, each.name, each.line) for each in frames]
-        record.exc_text = "".join(traceback.format_list(places) + traceback.format_exception_only(record.exc_info[1]))
-    return True
-
-
 def _is_not_stream_reset(record: logging.LogRecord) -> bool:
     """Drop asyncio's log of a stream that was reset while nobody awaited `wait_closed`.
 
@@ -72,7 +58,6 @@ def _is_not_stream_reset(record: logging.LogRecord) -> bool:
 
 
 logging.getLogger("asyncio").addFilter(_is_not_stream_reset)
-logging.getLogger("asyncio").addFilter(_format_without_parsing)
 
 
 def pytest_deselected(items: Sequence[pytest.Item]) -> None:

@@ -16,6 +16,9 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.15"
       - uses: helm/kind-action@v1
         with:
           version: v0.30.0

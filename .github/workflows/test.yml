@@ -16,12 +16,8 @@ jobs:
   test:
     runs-on: ubuntu-24.04
     timeout-minutes: 45
-    strategy:
-      fail-fast: false
-      matrix:
-        python: ["3.11", "3.12", "3.13", "3.14", "3.15"]
     container: # as root on Debian, make installs the programs that the slow tests need
-      image: python:${{ matrix.python }}-bookworm
+      image: python:3.15-bookworm
       options: --init --shm-size=1g
     env:
       CALLBOARD_PYTHON: /usr/local/bin/python
@@ -35,10 +31,7 @@ jobs:
           go-version-file: impl/examples/go-router/go.mod
           cache-dependency-path: "**/go.sum"
       - run: git config --system --add safe.directory "$GITHUB_WORKSPACE"
-      - if: matrix.python != '3.11'
-        run: make test lint
-      - if: matrix.python == '3.11' # also the slow tier
-        run: .ci/run
+      - run: .ci/run
 
   macos: # what application developers use; the other tests need Linux
     runs-on: macos-15
@@ -49,7 +42,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
+          python-version: "3.15"
       - run: /bin/bash tla/check
       - run: .venv/bin/python -m pip install -c constraints.txt -e . pytest pytest-asyncio pytest-timeout
       - run: .venv/bin/python -m pytest --noconftest tests/util/test_portability.py

@@ -13,7 +13,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 360
     container: # as root on Debian, make installs the programs that the checks need
-      image: python:3.11-bookworm
+      image: python:3.15-bookworm
       options: --init --shm-size=1g --privileged # the multi-machine suite creates namespaces
     env:
       CALLBOARD_PYTHON: /usr/local/bin/python
@@ -27,7 +27,7 @@ jobs:
           go-version-file: impl/examples/go-router/go.mod
           cache-dependency-path: "**/go.sum"
       - run: git config --system --add safe.directory "$GITHUB_WORKSPACE"
-      - uses: mamba-org/setup-micromamba@v2 # for the other versions of Python, PostgreSQL and etcd
+      - uses: mamba-org/setup-micromamba@v2 # for the other versions of PostgreSQL and etcd
         with:
           init-shell: none
       - name: Download etcd 3.5
@@ -64,6 +64,9 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.15"
       - name: Download TLC, and switch off its usage statistics
         run: |
           curl -fsSL -o "$TLA2TOOLS_JAR" "$GITHUB_SERVER_URL/tlaplus/tlaplus/releases/download/$VERSION/tla2tools.jar"

@@ -25,7 +25,7 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Self, TypeVar
+from typing import Self
 
 import click
 from attrs import define, field, frozen
@@ -53,7 +53,6 @@ from harness.cluster.no_actors import NoActors
 from harness.cluster.processes import Cluster, ProcessError, ServerProcess, wait_until
 from harness.tools.documents import make_terminal_table
 
-Found = TypeVar("Found")
 NAMESPACE = "bench"
 PROCESSES = 2
 JOIN_CONCURRENCY = 50
@@ -118,7 +117,7 @@ class CountingHost(NoActors):
         self.numbers["leases lost"] += isinstance(effect, Ended) and effect.reason is EndReason.LEASE
 
 
-def memoize(compute: Callable[..., Found]) -> Callable[..., Found]:
+def memoize[Found](compute: Callable[..., Found]) -> Callable[..., Found]:
     """Share a table computation among this process's hosts, which in production have their own CPUs."""
     found: dict[object, Found] = {}
 

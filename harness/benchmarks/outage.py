@@ -71,7 +71,7 @@ class Journal(Actor):
         return self.writes
 
     @method(interleave=True)
-    async def follow(self) -> AsyncGenerator[list[int], None]:
+    async def follow(self) -> AsyncGenerator[list[int]]:
         """Yield the writes after each change."""
         while True:
             yield self.writes

@@ -13,7 +13,6 @@ import time
 from collections.abc import Callable, Sequence
 from random import Random
 from statistics import median
-from typing import TypeVar
 
 import click
 from attrs import define, frozen
@@ -58,8 +57,6 @@ SHARED = "shared"
 SEPARATE = "separate"
 FULL = "full"
 
-Result = TypeVar("Result")
-
 
 @frozen
 class Change:
@@ -92,7 +89,7 @@ class Clock:
 
     repeated: int
 
-    def median_ms(self, work: Callable[[], Result]) -> tuple[Result, float]:
+    def median_ms[Result](self, work: Callable[[], Result]) -> tuple[Result, float]:
         """Return the result of `work` and its median CPU time."""
         taken = []
         for _ in range(self.repeated):

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Hashable
-from typing import Protocol, cast
-
-from typing_extensions import override
+from typing import Protocol, cast, override
 
 from harness.checkers.history import Operation
 

@@ -10,7 +10,6 @@ import tempfile
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
-from typing import TypeAlias
 
 import aiohttp
 from attrs import define, field, frozen
@@ -27,7 +26,7 @@ LASTING_MIN = 90
 SCRAPE_TIMEOUT_S = 10.0
 """Prometheus's default."""
 
-Scrape: TypeAlias = Mapping[str, float]
+type Scrape = Mapping[str, float]
 """Sample values at one instant, keyed by metric name and labels."""
 
 

@@ -53,7 +53,7 @@ class Logbook(Actor):
         return len(self.tokens), self.tokens[-1:]
 
     @method(read_only=True)
-    async def follow(self) -> AsyncGenerator[tuple[int, list[int]], None]:
+    async def follow(self) -> AsyncGenerator[tuple[int, list[int]]]:
         """Yield the same after each change."""
         while True:
             yield await self.read_last()

@@ -7,7 +7,6 @@ import ipaddress
 import ssl
 from collections.abc import Callable, Iterable
 from pathlib import Path
-from typing import TypeAlias
 
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
@@ -28,7 +27,7 @@ KEYS: dict[str, Callable[[], Key]] = {
     "RSA": lambda: rsa.generate_private_key(65537, 2048),
 }
 """Key generators by algorithm."""
-Name: TypeAlias = str | Identity
+type Name = str | Identity
 """A DNS name, IP address or URI, or an identity that expands to its names."""
 
 

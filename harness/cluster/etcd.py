@@ -211,7 +211,7 @@ class EtcdCluster:
             error.close()
             # We send no token, so an authentication error also shows that the member is up.
             return error.code in {400, 401, 403}
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return False
         return True
 

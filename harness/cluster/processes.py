@@ -17,7 +17,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
 from pathlib import Path
-from typing import IO, Any, Self, TypeVar
+from typing import IO, Any, Self
 
 import aiohttp
 import click
@@ -54,7 +54,6 @@ CALLBOARD = ("callboard.cli.main",)
 ADMIN = "/callboard.admin.v1.Admin/"
 
 Condition = Callable[[], bool | Awaitable[bool]]
-Measured = TypeVar("Measured")
 
 
 class ProcessError(RuntimeError):
@@ -256,7 +255,7 @@ class Process:
         return f"  {self.name}| (no log)"
 
 
-def run_benchmark(measure: Callable[[Path], Coroutine[Any, Any, Measured]]) -> Measured:
+def run_benchmark[Measured](measure: Callable[[Path], Coroutine[Any, Any, Measured]]) -> Measured:
     """Run a benchmark in a temporary directory. Raises ClickException if it does not finish."""
     with tempfile.TemporaryDirectory(prefix="callboard-bench-") as directory:
         try:

@@ -8,8 +8,7 @@ sidecar reconnects while locked, and starts a fail-safe timer for every lock.
 from __future__ import annotations
 
 from random import Random
-
-from typing_extensions import override
+from typing import override
 
 from harness.dapr.events import Effect, Report, Send, SetTimer, SidecarSettings, SidecarSpec
 from harness.dapr.protocol import Connection, SidecarProtocol

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from random import Random
-
-from typing_extensions import override
+from typing import override
 
 from harness.dapr.events import CancelTimer, Effect, Report, Send, SetTimer, SidecarSettings, SidecarSpec
 from harness.dapr.protocol import SidecarProtocol

@@ -8,11 +8,10 @@ import sys
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, override
 
 import aiohttp
 import psutil
-from typing_extensions import override
 
 from callboard.host import OutcomeUnknownError
 from callboard.host.common.invocation import decode_failure

@@ -12,8 +12,7 @@ import signal
 from contextlib import suppress
 from functools import cache
 from random import Random
-
-from typing_extensions import override
+from typing import override
 
 from harness.dapr.checks import OrderChecker
 from harness.dapr.events import SidecarSettings, SidecarSpec

@@ -8,7 +8,6 @@ import signal
 from collections.abc import AsyncIterator, Iterable, Mapping
 from contextlib import asynccontextmanager, suppress
 from functools import partial
-from typing import TypeVar
 
 from attrs import define, field
 
@@ -18,7 +17,6 @@ from harness.faults.cluster import FaultCluster
 from harness.faults.workload_host import LEAVE_TIMED_OUT
 
 LEADER_S = 8.0
-P = TypeVar("P", bound=Process)
 
 
 @define(eq=False)
@@ -86,7 +84,7 @@ class World:
             return ""
 
     @asynccontextmanager
-    async def reserve(self, target: str, among: Mapping[str, P]) -> AsyncIterator[list[P]]:
+    async def reserve[P: Process](self, target: str, among: Mapping[str, P]) -> AsyncIterator[list[P]]:
         """Reserve running processes that no other fault is using.
 
         On exit, restarts any that are down and waits until all restarted ones are ready.

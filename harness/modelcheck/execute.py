@@ -47,7 +47,7 @@ def load_cached(job: Job, tools: Tools, output_file: Path) -> Run | None:
         if kept["inputs"] != _hash_inputs(job, tools):
             return None
         output = parse_output(read_text(output_file))
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         return None
     return Run(kept["exit_code"], kept["seconds"], output, output_file, repeated=True)
 
@@ -77,7 +77,7 @@ def _hash_inputs(job: Job, tools: Tools) -> str:
 
 def available_cores() -> int:
     """Return the number of cores available to this process."""
-    return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else (os.cpu_count() or 1)
+    return os.process_cpu_count() or 1
 
 
 def execute(

@@ -7,14 +7,14 @@ import re
 from collections.abc import Hashable, Iterator, Mapping
 from contextlib import redirect_stdout
 from functools import cache
-from typing import Any, TypeAlias
+from typing import Any
 
 import attrs
 import tla
 
 from harness.modelcheck.tools import TlaError
 
-Node: TypeAlias = Any
+type Node = Any
 """A node of the `tla` package's syntax tree, which is a named tuple."""
 
 _MODULE = re.compile(r"-{4,} *MODULE +(\w+).*?={4,}", re.DOTALL)

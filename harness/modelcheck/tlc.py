@@ -184,7 +184,7 @@ def _prepare(job: Job, tools: Tools, directory: Path) -> list[str]:
     (spec / "Run.cfg").write_text(job.cfg_text, encoding="utf-8")
     (directory / "meta").mkdir()
     (directory / "tmp").mkdir()
-    # Do not use -XX:ArchiveClassesAtExit: with some archives of classes, Java 17 never compiles TLC's evaluator.
+    # Do not use -XX:ArchiveClassesAtExit: with some archives of classes, Java may never compile TLC's evaluator.
     return [
         str(tools.java),
         "-XX:+UseSerialGC",

@@ -14,11 +14,10 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from itertools import count, product
-from typing import Any
+from typing import Any, override
 
 import attrs
 import z3
-from typing_extensions import override
 
 Value = Any
 """bool, int, str, z3.ExprRef, dict, Function or Set."""

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Mapping
+from typing import override
 
 import pytest
 from attrs import define, field
-from typing_extensions import override
 
 from callboard.core.dapr.barrier import BarrierNamespace
 from callboard.core.dapr.events import BarrierSettings, Effect, Event, Phase, Round, StreamProgress

@@ -67,7 +67,7 @@ def _reduce_plan(plan: Plan, faults: str | None) -> Plan:
     try:
         numbers = [] if faults == "-" else [int(each) for each in faults.split(",")]
         return evolve(plan, faults=tuple(plan.faults[at] for at in numbers))
-    except (ValueError, IndexError):
+    except ValueError, IndexError:
         text = f"{faults!r}: the plan has faults 0 to {len(plan.faults) - 1}"
         raise click.BadParameter(text, param_hint="--faults") from None
 

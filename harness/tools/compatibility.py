@@ -1,8 +1,8 @@
-"""Run existing tests with one thing changed: dependencies, Python, a server, or a monitoring agent.
+"""Run existing tests with one thing changed: dependencies, a server, or a monitoring agent.
 
-TESTS replace the variant's own selection, and are passed to pytest. Packages are installed with uv. Python, PostgreSQL
-and etcd come from PATH or, through micromamba, from conda-forge. To use another program, set the variant's variable to
-its path, such as CALLBOARD_ETCD_3_5=/opt/etcd/etcd.
+TESTS replace the variant's own selection, and are passed to pytest. Packages are installed with uv. PostgreSQL and
+etcd come from PATH or, through micromamba, from conda-forge. To use another program, set the variant's variable to its
+path, such as CALLBOARD_ETCD_3_5=/opt/etcd/etcd.
 
 Exits with 1 if a test fails, and with 77 if the variant could not be installed.
 """
@@ -33,7 +33,6 @@ UV = (sys.executable, "-m", "uv", "--quiet")
 TEST_GROUPS = ("test", "package", "proofs")
 """The dependency groups of `make test`."""
 
-FAST = "-m 'not slow and not live and not control'"
 DEPENDENCY_TESTS = (
     "tests/cli tests/consensus tests/core/state tests/host tests/protos tests/server tests/testing tests/transport "
     "-m 'not slow or database and not process'"
@@ -92,10 +91,6 @@ class Variant:
 VARIANTS = {
     "lowest": Variant(DEPENDENCY_TESTS, dependencies="lowest"),
     "newest": Variant(DEPENDENCY_TESTS, dependencies="newest"),
-    "python-3.12": Variant(FAST, Program("python", "python", "3.12.3")),
-    "python-3.13": Variant(FAST, Program("python", "python", "3.13.16")),
-    "python-3.14": Variant(FAST, Program("python", "python", "3.14.8")),
-    "python-3.15": Variant(FAST, Program("python", "python", "3.15.1")),
     "postgresql-14": Variant(POSTGRES_TESTS, Program("postgres", "postgresql", "14.23")),
     "postgresql-18": Variant(POSTGRES_TESTS, Program("postgres", "postgresql", "18.6")),
     "etcd-3.4": Variant(ETCD_TESTS, Program("etcd", "etcd", "3.4.23")),
@@ -179,14 +174,11 @@ def resolve_packages(variant: Variant, python: Path, directory: Path) -> Path:
 def run_variant(variant: Variant, directory: Path, pytest_arguments: Sequence[str]) -> bool:
     """Install a variant in `directory`, and return whether its tests pass. Raises NotInstalledError."""
     directory.mkdir(parents=True, exist_ok=True)
-    programs = {"python": Path(sys.executable)}
-    if variant.program is not None:
-        programs[variant.program.executable] = install_program(variant.program, directory)
     venv = directory / "venv"
     python = venv / "bin" / "python"
-    _run_installer(*UV, "venv", "--clear", "-p", programs.pop("python"), venv)
-    for name, path in programs.items():
-        python.with_name(name).symlink_to(path)
+    _run_installer(*UV, "venv", "--clear", "-p", sys.executable, venv)
+    if variant.program is not None:
+        python.with_name(variant.program.executable).symlink_to(install_program(variant.program, directory))
     requirements = resolve_packages(variant, python, directory)
 
     # With CI set, a test that lacks a program fails instead of being skipped.

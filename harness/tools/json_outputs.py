@@ -71,7 +71,7 @@ class Lamp(Actor):
         await self.context.send(Meter, "a").count()
 
     @method
-    async def glow(self) -> AsyncGenerator[bool, None]:
+    async def glow(self) -> AsyncGenerator[bool]:
         """Report that the turn has begun, and run until it is cancelled."""
         yield True
         await asyncio.Event().wait()

@@ -54,7 +54,7 @@ class _Client:
                 while self.random.random() < 0.9:
                     await self._run_random_operation(proposer)
                     await self._think()
-            except (ProposalError, ReadFailed):
+            except ProposalError, ReadFailed:
                 pass
 
     async def _think(self) -> None:

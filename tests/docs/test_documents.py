@@ -54,7 +54,7 @@ def collect_source_words() -> frozenset[str]:
     files = [
         path for directory in DIRECTORIES for path in (REPOSITORY / directory).rglob("*") if path.suffix in SOURCES
     ]
-    texts = (path.read_text(encoding="utf-8") for path in files if path.is_file())
+    texts = (path.read_text(encoding="utf-8", errors="replace") for path in files if path.is_file())
     return frozenset(word for text in texts for word in re.findall(r"\w+", text)) | {path.stem for path in files}
 
 

@@ -134,7 +134,7 @@ def test_python_examples_run(
     if needs_postgres(page):
         monkeypatch.setenv("DATABASE_URL", request.getfixturevalue("database_server").new_database())
     program = ModuleType(f"page_{page.stem.replace('-', '_')}")
-    del program.__spec__  # else Python 3.15 warns of its missing loader in each traceback
+    del program.__spec__  # else Python warns of its missing loader in each traceback
     monkeypatch.setitem(sys.modules, program.__name__, program)
     blocks = extract_blocks(page)
     if page.name == "testing.md":

@@ -30,7 +30,7 @@ Load = Callable[[str], ModuleType]
 def load(monkeypatch: pytest.MonkeyPatch) -> Load:
     def load(source: str) -> ModuleType:
         module = ModuleType("account")
-        del module.__spec__  # otherwise Python 3.15 warns of its missing loader in each traceback
+        del module.__spec__  # otherwise Python warns of its missing loader in each traceback
         monkeypatch.setitem(sys.modules, "account", module)
         exec(source, vars(module))  # noqa: S102
         return module

@@ -9,7 +9,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 from pkgutil import resolve_name
-from typing import Any, ParamSpec, TypeVar, get_origin
+from typing import Any, ParamSpec, TypeAliasType, TypeVar, get_origin
 
 import click
 import pytest
@@ -60,7 +60,8 @@ def list_annotations(path: str) -> Iterator[tuple[Any, dict[str, Any]]]:
     ):
         annotations = [each.annotation for each in list_public_parameters(described)]
         annotations.append(inspect.signature(described).return_annotation)
-        scope = vars(sys.modules[described.__module__])
+        variables = (*getattr(holder, "__type_params__", ()), *described.__type_params__)
+        scope = vars(sys.modules[described.__module__]) | {each.__name__: each for each in variables}
         yield from ((each, scope) for each in annotations if isinstance(each, str))
 
 
@@ -71,7 +72,7 @@ def is_public_type(word: str, scope: dict[str, Any]) -> bool:
     if word not in scope:  # imported only for type checkers
         return word == "Collector"  # of prometheus_client
     value = scope[word]
-    is_alias = get_origin(value) is not None
+    is_alias = get_origin(value) is not None or isinstance(value, TypeAliasType)
     is_own = getattr(value, "__module__", "").startswith("callboard.") and not isinstance(value, TypeVar | ParamSpec)
     return not (is_alias or is_own)
 

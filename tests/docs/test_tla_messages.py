@@ -22,7 +22,7 @@ from harness.modelcheck.tlamodule import parse_module
 
 TLA = Path(__file__).parents[2] / "tla"
 TABLE = (TLA / "Messages.md").read_text(encoding="utf-8")
-UNIONS = {"raft": codec.Message | LinkHello, "etcd": get_type_hints(layout.encode)["record"], "log": Command}
+UNIONS = {"raft": codec.Message.__value__ | LinkHello, "etcd": get_type_hints(layout.encode)["record"], "log": Command}
 PROTOS = {"host": host_pb2, "relays": relays_pb2, "actors": actors_pb2, "dapr": placement_pb2}
 
 

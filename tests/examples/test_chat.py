@@ -36,7 +36,7 @@ def changing_model(monkeypatch: pytest.MonkeyPatch) -> None:
     """Use a model that never repeats a word, so that a test notices if a word that a reader saw is written again."""
     serial = count()
 
-    async def model(question: str, answer: str) -> AsyncGenerator[str, None]:
+    async def model(question: str, answer: str) -> AsyncGenerator[str]:
         for number in range(len(answer.split()), WORDS):
             await asyncio.sleep(WORD_MS / 1000)
             yield f"{question}:{number}:{next(serial)} "
@@ -170,7 +170,7 @@ async def test_an_answer_continues_after_the_model_fails() -> None:
 
 @pytest.mark.slow
 async def test_stopping_a_failing_answer_releases_the_next_question(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def model(question: str, _answer: str) -> AsyncGenerator[str, None]:
+    async def model(question: str, _answer: str) -> AsyncGenerator[str]:
         if question == "fail":
             raise ConnectionError("the model is down")
         yield "yes"

@@ -40,7 +40,7 @@ case "$*" in
         failure=$(head -1 failures 2>/dev/null)
         sed -i 1d failures 2>/dev/null
         exit "${failure:-0}" ;;
-    *) echo "Python 3.11" ;;
+    *) echo "Python 3.15" ;;
 esac
 """
 GO = """#!/bin/bash
@@ -66,7 +66,7 @@ class Checkout:
             (path / name).write_text("")
         self.add_program("python", PYTHON)
         self.add_program("apt-get", "#!/bin/bash\nexit 1\n")
-        self.add_program("java", "#!/bin/bash\necho 'version \"17\"'\n")
+        self.add_program("java", "#!/bin/bash\necho 'version \"25\"'\n")
 
     def add_program(self, name: str, text: str) -> None:
         """Put a program into PATH."""
@@ -187,15 +187,13 @@ def test_concurrent_setups_install_once(checkout: Checkout) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("version", "supported"), [("3.11.2", True), ("3.12.0", False), ("3.12.2", False), ("3.12.3", True)]
-)
+@pytest.mark.parametrize(("version", "supported"), [("3.14.8", False), ("3.15.0", True)])
 def test_setup_and_the_package_accept_the_same_pythons(checkout: Checkout, version: str, supported: bool) -> None:
     project = tomllib.loads((REPOSITORY / "pyproject.toml").read_text())["project"]
     assert (version in SpecifierSet(project["requires-python"])) == supported
     run = f'exec "{sys.executable}" -Sc "import sys; sys.version_info = {version.replace(".", ",")}; $2"'
     checkout.add_program("python", PYTHON.replace("    *) echo", f"    *version_info*) {run} ;;\n    *) echo"))
-    checkout.add_program("python3", PYTHON.replace("Python 3.11", "another Python"))
+    checkout.add_program("python3", PYTHON.replace("Python 3.15", "another Python"))
     script = checkout.path / "harness" / "setup.sh"
     script.write_text(script.read_text().replace("/usr/bin/python3", "false"))  # never install for real
     code, output = checkout.run("model")

@@ -69,7 +69,7 @@ def _classes(function: Function, *caught: ast.expr | None) -> Iterator[type | st
         text = "BaseException" if each is None else ast.unparse(each)
         try:
             yield from eval(f"({text},)", dict(function.names))  # noqa: S307
-        except (NameError, KeyError):
+        except NameError, KeyError:
             yield text
 
 

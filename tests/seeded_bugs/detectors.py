@@ -175,7 +175,7 @@ def simulator(bug: Bug, limits: Limits) -> Finding:
             try:
                 with _limit_cpu_time():
                     violated = run_plan(plan).violated
-            except (Exception, KeyboardInterrupt):  # noqa: BLE001, S112 - a seeded bug can raise any exception
+            except Exception, KeyboardInterrupt:  # noqa: BLE001, S112 - a seeded bug can raise any exception
                 continue
             if violated:
                 return Finding(True, f"seed {seed}", violated)

@@ -41,6 +41,7 @@ async def test_stream_closes_when_send_queue_overflows() -> None:
             assert not status.done()
             send()
         assert status.result().code is Code.RESOURCE_EXHAUSTED
+    await host._outbox.close()
 
 
 @pytest.mark.virtual_time

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -116,29 +115,14 @@ def test_faults_can_overlap() -> None:
     assert result.effective["mark"] == 2
 
 
-def compute_digest(python: str) -> str | None:
-    """Run a seed in a subprocess and return its digest, or None if `python` lacks callboard's dependencies."""
-    script = "import harness.simulation.run as _; print('runs'); from harness.simulation.campaign import run_seed"
-    environment = {**os.environ, "PYTHONHASHSEED": "1", "PYTHONPATH": "impl:.", "PYTHONDONTWRITEBYTECODE": "1"}
-    command = [python, "-c", f"{script}; print(run_seed(3).digest)"]
-    ended = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, check=False)
-    if not ended.stdout:
-        return None
-    assert ended.returncode == 0, ended.stderr
-    return ended.stdout.split()[1]
-
-
 @pytest.mark.slow
 def test_a_seed_is_deterministic_across_processes() -> None:
     """The same seed must produce the same run in another process, regardless of hash randomization."""
     result = run_seed(3)
     assert not result.violated, result.text
-    expected = result.digest
-    assert compute_digest(sys.executable) == expected
-    # Python 3.13 is excluded because it orders some tasks differently.
-    for other in {"python3.11", "python3.12"} - {f"python3.{sys.version_info.minor}"}:
-        if python := shutil.which(other):
-            assert compute_digest(python) in {None, expected}
+    command = [sys.executable, "-c", "from harness.simulation.campaign import run_seed; print(run_seed(3).digest)"]
+    environment = {**os.environ, "PYTHONHASHSEED": "1"}
+    assert subprocess.check_output(command, cwd=ROOT, env=environment, text=True).strip() == result.digest
 
 
 def test_failing_fault_plan_is_minimized() -> None:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import TypeVar
-
 from callboard.core.hosts.host import HostPhase, HostProtocol
 from callboard.core.hosts.host_events import (
     Connected,
@@ -33,7 +31,6 @@ EXPIRY_MS = START_MS + SETTINGS.lease_ms
 CANCEL_MS = EXPIRY_MS - SETTINGS.margin_ms
 ADMIT_MS = CANCEL_MS - SETTINGS.drain_ms
 """Deadlines of a lease that counts from START_MS."""
-Effect = TypeVar("Effect")
 
 
 BySlot = dict[str, tuple[int, ...]]
@@ -84,7 +81,7 @@ class Driver:
     def phase(self) -> HostPhase:
         return self.protocol.phase
 
-    def of(self, kind: type[Effect]) -> list[Effect]:
+    def of[Effect](self, kind: type[Effect]) -> list[Effect]:
         """Return the last event's effects of the given type."""
         return [each for each in self.effects if isinstance(each, kind)]
 

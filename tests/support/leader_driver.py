@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import TypeVar
-
 from callboard.core.hosts.leader import LeaderProtocol
 from callboard.core.hosts.leader_events import (
     CloseStream,
@@ -50,7 +48,6 @@ SETTINGS = HandoffSettings(
 )
 START_MS = 50_000
 SLOT_BITS = 4
-Effect = TypeVar("Effect")
 
 
 def record(name: str, *kinds: str, process: str = "p1", weight: int = 100) -> HostRecord:
@@ -100,10 +97,10 @@ class LeaderDriver(Log):
         self.now_ms = now_ms
         return self.event(Tick())
 
-    def of(self, kind: type[Effect]) -> list[Effect]:
+    def of[Effect](self, kind: type[Effect]) -> list[Effect]:
         return [each for each in self.effects if isinstance(each, kind)]
 
-    def proposed(self, kind: type[Effect]) -> list[Effect]:
+    def proposed[Effect](self, kind: type[Effect]) -> list[Effect]:
         """Return the uncommitted proposals of the given type."""
         return [each for each in self.proposals.values() if isinstance(each, kind)]
 

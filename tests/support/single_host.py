@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Coroutine
 from random import Random
-from typing import Any, TypeVar, Unpack
+from typing import Any, Unpack
 
 from callboard.core.hosts.connection import ConnectionEffect, Dial
 from callboard.core.hosts.host_events import (
@@ -34,9 +34,6 @@ NAMESPACE = "default"
 ME, OTHER = 1, 2
 SLOT_BITS = 4
 SETTINGS = HandoffSettings(lease_ms=1000, drain_ms=200, margin_ms=100, tick_ms=50, failure_timeout_ms=1500)
-
-A = TypeVar("A", bound=Actor)
-Result = TypeVar("Result")
 
 
 class SingleHostRunner(HostRunner):
@@ -140,11 +137,11 @@ class SingleHost(Host):
 
     # -- calls
 
-    def actor(self, actor_class: type[A], actor_id: str = "a", **options: Unpack[CallOptions]) -> A:
+    def actor[A: Actor](self, actor_class: type[A], actor_id: str = "a", **options: Unpack[CallOptions]) -> A:
         """Return a proxy for an actor."""
         return self.client.actor(actor_class, actor_id, **options)
 
-    async def begin(self, call: Coroutine[Any, Any, Result]) -> asyncio.Task[Result]:
+    async def begin[Result](self, call: Coroutine[Any, Any, Result]) -> asyncio.Task[Result]:
         """Start a call, and run the event loop until it is idle."""
         task = asyncio.ensure_future(call)
         self.calls.append(task)

@@ -55,7 +55,7 @@ class Cart(Actor):
         try:
             async with asyncio.timeout(0.01):
                 return await self.add()
-        except (StoreUnavailableError, TimeoutError):
+        except StoreUnavailableError, TimeoutError:
             return -1
 
     @method

@@ -153,8 +153,7 @@ class Relay:
     def reset(self) -> None:
         """Break all connections."""
         while self._open:
-            with suppress(AttributeError):  # Python 3.11.2 raises this when a transport is closed twice
-                self._open.pop().transport.abort()
+            self._open.pop().transport.abort()
 
     async def close(self) -> None:
         """Break all connections, and accept no more."""

@@ -144,7 +144,7 @@ async def varied_program(kept: list[object]) -> list[object]:
     loop.call_soon(events.append, "cancelled").cancel()
     events.append(await asyncio.to_thread(threading.current_thread) is not None)
     with pytest.raises(TimeoutError):
-        await asyncio.create_task(times_out())  # Python 3.11.2 confuses it with the end of the group above
+        await times_out()
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(loop.create_future(), 0.001)
     loop.call_soon(int, "a callback fails")

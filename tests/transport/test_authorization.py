@@ -206,7 +206,7 @@ def try_link(links: Group) -> Attempt:
         try:
             caller = await links.send_hello(intruder.certificates.current().client)
             return b"the certificate" not in await caller.read_frame()
-        except (OSError, asyncio.IncompleteReadError):
+        except OSError, asyncio.IncompleteReadError:
             return False
 
     return attempt

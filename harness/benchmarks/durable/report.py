@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from statistics import median
-from typing import TypeAlias
 
 from attrs import frozen
 from matplotlib.figure import Figure
@@ -28,7 +27,7 @@ class Run:
     """By process: the caller, and the contender's own, such as database and host."""
 
 
-Results: TypeAlias = Mapping[str, Mapping[str, list[Run]]]
+type Results = Mapping[str, Mapping[str, list[Run]]]
 """For each workload's title, the runs of those `CONTENDERS` that can run it."""
 
 

@@ -11,9 +11,9 @@ import ssl
 import sys
 from contextlib import AsyncExitStack
 from pathlib import Path
+from typing import override
 
 import aiohttp
-from typing_extensions import override
 
 from harness.benchmarks.durable.workloads import ObjectRuntime, Workload
 from harness.cluster.processes import HOST, PortLease, Process, wait_until

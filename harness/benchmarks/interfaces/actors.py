@@ -10,7 +10,7 @@ from dataclasses import make_dataclass
 from datetime import timedelta
 from functools import cache
 from pathlib import Path
-from typing import Any, ClassVar, Generic, NamedTuple, TypeVar
+from typing import Any, ClassVar, NamedTuple
 
 import msgspec
 import pydantic
@@ -18,9 +18,6 @@ import pydantic
 from callboard.host import Actor, CallSettings, Host, HostSettings, HostTls, SqliteStore, entries, method, persistent
 from harness.benchmarks.interfaces.baselines import serve_echo
 from harness.cluster.processes import HOST
-
-Item = TypeVar("Item")
-Lines = TypeVar("Lines")
 
 SETTINGS = HostSettings(calls=CallSettings(timeout_ms=120_000))
 """A busy machine must not shed calls."""
@@ -80,7 +77,7 @@ class Echo(Actor):
         return value
 
 
-class Carrier(Actor, Generic[Item]):
+class Carrier[Item](Actor):
     """Takes and returns lines."""
 
     kind: ClassVar[str]
@@ -95,7 +92,7 @@ class Carrier(Actor, Generic[Item]):
         return get_lines(self.kind, size)
 
 
-class Holder(Actor, Generic[Lines]):
+class Holder[Lines](Actor):
     """Has lines as its state."""
 
     kind: ClassVar[str]
@@ -123,13 +120,13 @@ class Holder(Actor, Generic[Lines]):
         self.context.deactivate()
 
     @method
-    async def stream(self, count: int) -> AsyncGenerator[int, None]:
+    async def stream(self, count: int) -> AsyncGenerator[int]:
         """Yield this many results."""
         for _ in range(count):
             yield len(self.lines)
 
     @method(interleave=True)
-    async def follow(self) -> AsyncGenerator[int, None]:
+    async def follow(self) -> AsyncGenerator[int]:
         """Yield after each change."""
         while True:
             yield len(self.lines)

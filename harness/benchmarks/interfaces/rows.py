@@ -10,7 +10,7 @@ import subprocess
 import sys
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 import pydantic
@@ -33,7 +33,6 @@ from harness.benchmarks.interfaces.world import World
 from harness.cluster.processes import ENVIRONMENT, ProcessError
 
 Operation = Callable[[], Awaitable[object]]
-Prepare = TypeVar("Prepare", bound=Callable[..., Awaitable["Trial"]])
 
 KINDS = ("struct", "dataclass", "pydantic", "dict")
 STORES = ("postgres", "sqlite")
@@ -65,7 +64,7 @@ class Row:
 ROWS: list[Row] = []
 
 
-def rows(pattern: str, *choices: Any) -> Callable[[Prepare], Prepare]:
+def rows[Prepare: Callable[..., Awaitable["Trial"]]](pattern: str, *choices: Any) -> Callable[[Prepare], Prepare]:
     """Add a row for each combination of choices, which fill the name's `pattern` and follow the `World` argument."""
 
     def add(prepare: Prepare) -> Prepare:

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, closing
 from functools import wraps
 from pathlib import Path
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from typing import Any, Concatenate
 
 import asyncpg
 from attrs import Factory, define
@@ -22,11 +22,8 @@ from harness.cluster.certificates import CertificateAuthority, replica_identity
 from harness.cluster.postgres import PostgresServer
 from harness.cluster.processes import HOST, Cluster, PortLease, Process, wait_until
 
-Given = ParamSpec("Given")
-Part = TypeVar("Part")
 
-
-def _once(
+def _once[**Given, Part](
     start: Callable[Concatenate[World, Given], Awaitable[Part]],
 ) -> Callable[Concatenate[World, Given], Awaitable[Part]]:
     @wraps(start)

@@ -21,7 +21,6 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 import aiohttp
 import click
@@ -38,10 +37,8 @@ FLAGS_FOR_1_16 = ("--disseminate-timeout", "6s", "--member-grace-period", "60s")
 BINARY = click.Path(exists=True, dir_okay=False, executable=True, resolve_path=True, path_type=Path)
 BINARY.envvar_list_splitter = " "  # type: ignore[misc]
 
-Result = TypeVar("Result")
 
-
-def run_trial(
+def run_trial[Result](
     trial: Callable[[Deployment], Awaitable[Result]],
     sentry: Path | None = None,
     *,

@@ -12,12 +12,12 @@ import time
 from collections import Counter
 from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
+from typing import override
 
 import aiohttp
 import click
 from aiohttp import web
 from attrs import Factory, define
-from typing_extensions import override
 
 from harness.cluster.processes import HOST, ProcessError, wait_until
 from harness.dapr.daprd.deployment import DEADLINE_S, SIDECARS, Daprd, Deployment

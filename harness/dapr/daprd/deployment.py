@@ -46,7 +46,7 @@ class Daprd(Process):
         try:
             async with self.deployment.session.get(f"http://{HOST}:{self.http_port}/v1.0/healthz") as response:
                 return self.wanted and response.ok
-        except (aiohttp.ClientError, TimeoutError):
+        except aiohttp.ClientError, TimeoutError:
             return False
 
 

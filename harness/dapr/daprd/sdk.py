@@ -11,12 +11,11 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, override
 
 import aiohttp
 import click
 from attrs import Factory, define
-from typing_extensions import override
 
 from harness.cluster.processes import HOST, Process, ProcessError, kill_all, open_channel, wait_until
 from harness.cluster.programs import find_program, suggest_package

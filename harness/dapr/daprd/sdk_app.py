@@ -5,14 +5,13 @@ from collections.abc import AsyncIterator, Generator
 from contextlib import asynccontextmanager
 from datetime import timedelta
 from functools import cache
-from typing import Any
+from typing import Any, override
 
 import uvicorn
 from dapr.actor import Actor, ActorId, ActorInterface, ActorProxy, Remindable, actormethod
 from dapr.ext.fastapi import DaprActor
 from dapr.ext.workflow import DaprWorkflowClient, DaprWorkflowContext, WorkflowActivityContext, WorkflowRuntime
 from fastapi import FastAPI
-from typing_extensions import override
 
 PERIOD = timedelta(seconds=1)
 

@@ -11,7 +11,7 @@ from attrs import Factory, evolve, frozen
 from harness.faults.schedules import FaultSpec, Schedule, Value
 from harness.faults.world import World
 
-Course = AsyncGenerator[str, None]
+Course = AsyncGenerator[str]
 """One fault, as a generator with two yields.
 
 It first yields the comma-separated names that it hits (empty for nobody). It then injects the fault and yields evidence

@@ -8,7 +8,7 @@ from functools import partial
 from pathlib import Path
 from random import Random
 from tempfile import TemporaryDirectory
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from callboard.consensus.disk import Disk, write_atomically
 from callboard.consensus.interface import EngineStartError, Peer, StateMachine
@@ -27,7 +27,6 @@ from harness.simulation.goals import DiskGoal
 from harness.simulation.monitors.raft import Checkers, DurableBeforeSend
 from harness.simulation.plan import RESTART_MS
 
-Result = TypeVar("Result")
 PORT = 8201
 """The Raft peer port."""
 FRAME_HEADER_BYTES = 8
@@ -218,7 +217,7 @@ class EmbeddedGroup:
         """Replace a stopped replica's disk with an empty one."""
         self.disks[name] = self._new_disk(name)
 
-    def operate(self, name: str, command: Callable[[Path], Result]) -> Result:
+    def operate[Result](self, name: str, command: Callable[[Path], Result]) -> Result:
         """Run an operator command on a stopped replica's data directory, with disk faults disabled."""
         disk = self.disks[name]
         disk.fault = no_fault

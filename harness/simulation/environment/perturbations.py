@@ -15,14 +15,12 @@ from enum import StrEnum
 from functools import partial
 from inspect import currentframe, getcoroutinelocals
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 
 from attrs import define, field
 
 from callboard.host.actor.turn import Turn, get_current_turn
 from callboard.testing.virtual_time import Process, VirtualLoop, current_process
-
-Result = TypeVar("Result")
 
 PAUSED_PERCENT = 20
 """Percentage of transport, store and log accesses that return late."""
@@ -93,7 +91,7 @@ class Perturbations:
         self.made[perturbation] += 1
         self.effective[perturbation] += had_effect
 
-    async def maybe_delay(self, seam: Perturbation, access: Awaitable[Result]) -> Result:
+    async def maybe_delay[Result](self, seam: Perturbation, access: Awaitable[Result]) -> Result:
         """Await an I/O operation, sometimes delaying its result or error."""
         try:
             result = await access
@@ -164,7 +162,7 @@ class PerturbedLoop(VirtualLoop):
         super().__init__()
         self.perturbations = Perturbations(Random(0))
         self.timed_out: Callable[[str], None] | None = None
-        """Gets the qualified name of each function whose `TimeLimit` or `asyncio.wait` runs out."""
+        """Gets the qualified name of each function whose `asyncio.timeout` or `asyncio.wait` runs out."""
 
     def create_future(self) -> asyncio.Future[Any]:
         """Create a future, sometimes with a first callback that cancels the waiter before it resumes."""

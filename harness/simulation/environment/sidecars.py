@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 from random import Random
-from typing import TypeVar
 
 from attrs import define, field
 
@@ -23,7 +22,6 @@ from harness.dapr.tables import TableHost, build_tables
 NAMESPACE = "dapr"
 VIRTUAL_NODES = 10
 TYPE_SETS = (("T1",), ("T1", "T2"), ("T2", "T3"), ())
-Kind = TypeVar("Kind", bound=SidecarProtocol)
 SERVICE = ServiceSettings(
     replication_factor=VIRTUAL_NODES, round_timeout_ms=1000, member_grace_ms=4000, repeat_push_ms=6000
 )
@@ -58,7 +56,7 @@ class Sidecars:
             name, _, text = violation.partition(": ")
             raise PropertyViolation(name, text)
 
-    def start(
+    def start[Kind: SidecarProtocol](
         self, name: str, transport: Transport, random: Random, types: tuple[str, ...], kind: type[Kind]
     ) -> tuple[SidecarProcess, Kind]:
         """Start a process, and return it with its protocol, which has not begun yet."""

@@ -8,7 +8,7 @@ from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from random import Random
-from typing import Any, ClassVar, TypeVar, cast
+from typing import Any, ClassVar, cast
 
 from attrs import define, field
 
@@ -47,7 +47,6 @@ from harness.simulation.monitors.log import LogChecker
 from harness.simulation.monitors.retries import MOVE, START, TABLE_MS, RetryMonitor, Waste
 from harness.simulation.plan import RESTART_MS, Plan
 
-Result = TypeVar("Result")
 NEW_REPLICAS = ("m1", "m2", "m3")
 """The replica group that a cluster move targets."""
 STORE = "store"
@@ -151,7 +150,7 @@ class ObservedEngine:
         """See `Engine`."""
         return await self._reply(self.engine.read_barrier(timeout_ms=timeout_ms))
 
-    async def _reply(self, access: Awaitable[Result]) -> Result:
+    async def _reply[Result](self, access: Awaitable[Result]) -> Result:
         try:
             return await self.world.perturbations.maybe_delay(Perturbation.LOG, access)
         except (ProposalError, ReadFailed) as error:
@@ -417,7 +416,9 @@ class World(ABC):
         """Return a mark's history key. A restore can undo marks, so the key includes the restore count."""
         return f"mark/{self.restores}/{host}/{what}"
 
-    async def run_until_done(self, process: Process, work: Coroutine[Any, Any, Result]) -> asyncio.Task[Result] | None:
+    async def run_until_done[Result](
+        self, process: Process, work: Coroutine[Any, Any, Result]
+    ) -> asyncio.Task[Result] | None:
         """Run `work` in a process, and return its finished task. None if the process dies first."""
         task, died = process.start(work), asyncio.Event()
         process.at_exit(died.set)

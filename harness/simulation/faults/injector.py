@@ -580,7 +580,7 @@ class Faults:
         try:
             async with asyncio.timeout(120), host:  # a rejected host keeps retrying while a replica is lost
                 await asyncio.sleep(for_ms / 1000)
-        except (HostRefusedError, TimeoutError):
+        except HostRefusedError, TimeoutError:
             return False
         return True
 

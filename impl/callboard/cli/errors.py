@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Collection
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, override
 
 import click
-from typing_extensions import override
 
 from callboard.util.text import escape_unprintable
 

@@ -12,9 +12,9 @@ import time
 from concurrent.futures import Future, wait
 from logging.handlers import RotatingFileHandler
 from pathlib import Path
+from typing import override
 
 from attrs import frozen
-from typing_extensions import override
 
 from callboard.util.stderr import DRAIN_TIMEOUT_S
 from callboard.util.threads import DaemonWorker

@@ -7,7 +7,7 @@ import os
 import sys
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, override
 
 import click
 from rich import box
@@ -15,7 +15,6 @@ from rich.console import Console, Group
 from rich.padding import Padding
 from rich.table import Table
 from rich.text import Text
-from typing_extensions import override
 
 from callboard.cli.errors import UnknownError
 from callboard.cli.terminal import print_json, warn
@@ -148,7 +147,7 @@ def _unquote_numbers(printed: Any, value: Any) -> Any:
     if isinstance(value, Message):
         return {name: _unquote_numbers(each, getattr(value, name)) for name, each in printed.items()}
     if isinstance(printed, list):
-        return list(map(_unquote_numbers, printed, value))
+        return list(map(_unquote_numbers, printed, value, strict=True))
     return value if printed == str(value) else printed  # an enum keeps its name
 
 

@@ -67,7 +67,7 @@ def _is_ticket(file: Path) -> bool:
     """Return whether `file` contains a ticket, for example from an interrupted run."""
     try:
         return file.is_file() and bool(decode_ticket(read_file(file).decode("utf-8-sig")))
-    except (OSError, UnicodeDecodeError, EngineError):
+    except OSError, UnicodeDecodeError, EngineError:
         return False
 
 

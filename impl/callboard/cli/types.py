@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from typing import Any
+from typing import Any, override
 
 import click
-from typing_extensions import override
 
 from callboard.core.durations import parse_duration_ms
 from callboard.util.addresses import parse_host_port, parse_host_ports

@@ -6,10 +6,9 @@ It meets the contract in `callboard.consensus.interface` except for durability. 
 from __future__ import annotations
 
 import asyncio
-from typing import Any, ClassVar
+from typing import Any, ClassVar, override
 
 from attrs import frozen
-from typing_extensions import override
 
 from callboard.consensus.common import LeadershipFeed, apply_safely
 from callboard.consensus.interface import (

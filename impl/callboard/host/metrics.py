@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from typing import TypeAlias
 
 from aiohttp import web
 from prometheus_client import CollectorRegistry
@@ -34,10 +33,10 @@ CONNECTIONS_MAX = 16
 """Limit on pending connections to the metrics port. Exceeding it closes the oldest."""
 
 
-Contact: TypeAlias = Callable[[], tuple[bool, int | None]]
+type Contact = Callable[[], tuple[bool, int | None]]
 """Returns whether a stream to a replica is open, and the remaining lease in milliseconds (None if unlimited)."""
 
-Deliveries: TypeAlias = Callable[[], tuple[int, int]]
+type Deliveries = Callable[[], tuple[int, int]]
 """See `ReminderDelivery.count_running`."""
 
 

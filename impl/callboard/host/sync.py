@@ -10,7 +10,7 @@ import threading
 from collections.abc import AsyncIterator, Coroutine, Iterator
 from contextlib import suppress
 from types import TracebackType
-from typing import Any, Protocol, Self, TypeVar, Unpack
+from typing import Any, Protocol, Self, Unpack
 
 from callboard.host.actor.base import Actor
 from callboard.host.actor.notebooks import is_notebook
@@ -24,9 +24,6 @@ from callboard.host.router import Router
 from callboard.host.settings import HostTls
 from callboard.util.forks import is_forked, mark_grpc_used
 from callboard.util.signals import Terminated, exit_at_sigterm, interrupt_on_sigterm
-
-A = TypeVar("A", bound=Actor)
-Result = TypeVar("Result")
 
 HOSTING_PROCESS = "_CALLBOARD_HOSTING_PROCESS"
 """Environment variable that tells child processes the pid of a parent that runs a host in a thread."""
@@ -113,16 +110,16 @@ class SyncRouter:
             with interrupt_on_sigterm():
                 self._start_thread()
                 self._has_started.wait()
-        except (KeyboardInterrupt, SystemExit):
+        except KeyboardInterrupt, SystemExit:
             self.close()
             raise
         self._raise_failure()
 
-    def actor(self, actor_class: type[A], actor_id: str, **options: Unpack[CallOptions]) -> A:
+    def actor[A: Actor](self, actor_class: type[A], actor_id: str, **options: Unpack[CallOptions]) -> A:
         """Return an actor reference for use with `run` and `stream`. See `Client.actor` for the arguments."""
         return self._inner.client.actor(actor_class, actor_id, **options)
 
-    def run(self, call: Coroutine[Any, Any, Result]) -> Result:
+    def run[Result](self, call: Coroutine[Any, Any, Result]) -> Result:
         """Make a call and block until it completes.
 
         This starts the router if necessary, so it can also raise the errors of `start`.
@@ -155,7 +152,7 @@ class SyncRouter:
         finally:
             waiting.cancel()  # after Ctrl-C, for instance
 
-    def stream(self, results: AsyncIterator[Result]) -> Iterator[Result]:
+    def stream[Result](self, results: AsyncIterator[Result]) -> Iterator[Result]:
         """Iterate over a streaming call, blocking for each result. Raises the same errors as `run`.
 
         Args:
@@ -194,7 +191,7 @@ class SyncRouter:
             self._thread.join()
         atexit.unregister(self.close)
 
-    def _submit(self, call: Coroutine[Any, Any, Result]) -> concurrent.futures.Future[Result]:
+    def _submit[Result](self, call: Coroutine[Any, Any, Result]) -> concurrent.futures.Future[Result]:
         self._start_thread()
         # The cells of a notebook run in an event loop, but may block it.
         is_cell = is_notebook() and threading.current_thread() is threading.main_thread()

@@ -40,7 +40,6 @@ from callboard.transport.identity import READERS, CertificateError, Claim, HostI
 from callboard.transport.listener import is_other_machine
 from callboard.transport.tls import CertificateReloader
 from callboard.util.addresses import is_loopback
-from callboard.util.futures import TimeLimit
 from callboard.util.log_throttle import RejectionThrottle
 from callboard.util.permits import Permits
 
@@ -201,7 +200,7 @@ class HostService:
     async def _read_first_hello(self, call: ServerCall) -> host_pb2.Hello:
         timeout_s = self._settings.hello_timeout_ms / 1000
         try:
-            async with TimeLimit(timeout_s):
+            async with asyncio.timeout(timeout_s):
                 payload = await call.read()
         except TimeoutError:
             raise StatusError(Code.DEADLINE_EXCEEDED, f"no hello within {timeout_s:g} s") from None
@@ -277,7 +276,7 @@ class HostService:
     async def _attach(self, hello: host_pb2.Hello, to_host: HostSender) -> LeaderRoute | Status:
         """Wait for a route to the leader. Return it, or a Status with which to close the stream."""
         try:
-            async with TimeLimit(self._settings.leader_timeout_ms / 1000):
+            async with asyncio.timeout(self._settings.leader_timeout_ms / 1000):
                 while True:
                     await self._admissions.admit()
                     route = await self._route_to_leader(hello, to_host)

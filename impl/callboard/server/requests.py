@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from google.protobuf.message import DecodeError, Message
 
@@ -13,10 +12,8 @@ from callboard.transport import Code, ServerCall, StatusError, UnaryMethod, read
 UNCHECKED_FIELDS = frozenset({"actor_id", "after"})
 """Fields that are exempt from validation because errors and logs never echo them."""
 
-Request = TypeVar("Request", bound=Message)
 
-
-def decode_message(request_class: type[Request], payload: bytes) -> Request:
+def decode_message[Request: Message](request_class: type[Request], payload: bytes) -> Request:
     """Parse and validate a request, raising StatusError (INVALID_ARGUMENT) if it is malformed."""
     request = request_class()
     try:
@@ -30,7 +27,7 @@ def decode_message(request_class: type[Request], payload: bytes) -> Request:
     return request
 
 
-async def read_request(request_class: type[Request], call: ServerCall) -> Request:
+async def read_request[Request: Message](request_class: type[Request], call: ServerCall) -> Request:
     """Read a streaming call's only request, raising StatusError if it is missing or malformed."""
     payload = await read_first_message(call)
     if payload is None:
@@ -38,7 +35,7 @@ async def read_request(request_class: type[Request], call: ServerCall) -> Reques
     return decode_message(request_class, payload)
 
 
-def make_unary_handler(
+def make_unary_handler[Request: Message](
     request_class: type[Request], method: Callable[[Request, ServerCall], Awaitable[Message]]
 ) -> UnaryMethod:
     """Adapt a protobuf handler to the transport's bytes-in, bytes-out interface."""

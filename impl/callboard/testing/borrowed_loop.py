@@ -26,7 +26,7 @@ from concurrent.futures import Executor
 from contextlib import asynccontextmanager
 from contextvars import Context
 from heapq import heappop
-from typing import Any, ClassVar, TypeVar, TypeVarTuple
+from typing import Any, ClassVar
 
 from callboard.testing.virtual_time import VirtualTime, call_outside, guard_context, settle
 
@@ -36,8 +36,6 @@ LARGE_BYTES = 4096
 REST_S = 0.2
 """How long to wait for the rest of a response after a read of at least `LARGE_BYTES`."""
 
-Result = TypeVar("Result")
-Args = TypeVarTuple("Args")
 
 _LOOP_INTERNALS = ("_ready", "_scheduled", "_selector", "_process_events", "_run_once", "_add_reader")
 """The private attributes that `_BorrowedLoop` uses or overrides, checked before the loop is changed."""
@@ -46,7 +44,7 @@ _awaited_s: dict[int, float] = {}
 """Real-time deadline for each socket's pending response, by file descriptor."""
 
 
-def run(main: Coroutine[Any, Any, Result], *, debug: bool | None = None) -> Result:
+def run[Result](main: Coroutine[Any, Any, Result], *, debug: bool | None = None) -> Result:
     """Run a coroutine like `asyncio.run`, but on virtual time.
 
     Threads and real sockets work, and so does `PostgresStore`. The standard asyncio loop is used even if another one,
@@ -174,15 +172,15 @@ class _BorrowedLoop(VirtualTime, asyncio.SelectorEventLoop):
                 self.call_soon(handle._callback, *handle._args, context=context)
         return any_ready
 
-    def call_soon(
+    def call_soon[*Args](
         self, callback: Callable[[*Args], object], *args: *Args, context: Context | None = None
     ) -> asyncio.Handle:
-        # Since Python 3.15, a connection closes in the context that opened it, whose host may have been killed.
+        # A connection closes in the context that opened it, whose host may have been killed.
         if context is not None and issubclass(type(getattr(callback, "__self__", None)), asyncio.Transport):
             context = guard_context(context)
         return super().call_soon(callback, *args, context=context)
 
-    def run_in_executor(
+    def run_in_executor[*Args, Result](
         self, executor: Executor | None, func: Callable[[*Args], Result], *args: *Args
     ) -> asyncio.Future[Result]:
         result = super().run_in_executor(executor, func, *args)

@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from functools import partial
 from random import Random
-from typing import Protocol, TypeAlias
+from typing import Protocol
 
 from attrs import Factory, define, frozen
 
@@ -23,7 +23,6 @@ from callboard.testing.network import Network
 from callboard.testing.shared_log import SharedLog
 from callboard.testing.store_link import TIMEOUT_MS, StoreLink
 from callboard.testing.virtual_time import Process, get_virtual_loop, settle
-from callboard.util.futures import TimeLimit
 
 CLIENT = "client"
 """Network node from which the test calls actors."""
@@ -33,7 +32,7 @@ PAUSE_MS_MAX = 2_000
 """Between two faults of a lane."""
 STORE_FAULT_MS_MAX = 4 * TIMEOUT_MS
 
-Injection: TypeAlias = AbstractAsyncContextManager[None]
+type Injection = AbstractAsyncContextManager[None]
 
 
 @frozen
@@ -90,7 +89,7 @@ class FaultMix:
     async def run(self) -> AsyncIterator[list[Fault]]:
         """See `ActorTestCluster.faults`."""
         hosts = sorted(self.cluster.hosts)
-        least_ms, most_ms = map(max, CALL_LATENCY_MS, self.cluster._latency_ms)
+        least_ms, most_ms = map(max, CALL_LATENCY_MS, self.cluster._latency_ms, strict=True)
         for name in hosts:
             self.cluster.network.set_latency(CLIENT, name, (least_ms, most_ms))
         lanes = [asyncio.ensure_future(self._run_lane(draw)) for draw in (self._draw_process, self._draw_link)]
@@ -128,7 +127,7 @@ class FaultMix:
 
     async def _wait(self, duration_ms: int) -> None:
         with suppress(TimeoutError):
-            async with TimeLimit(duration_ms / 1000):
+            async with asyncio.timeout(duration_ms / 1000):
                 await self._is_over.wait()
 
     # -- processes -------------------------------------------------------------------------------------------------

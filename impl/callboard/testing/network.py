@@ -33,7 +33,6 @@ from callboard.transport import (
 from callboard.transport.identity import ANY_REPLICA, CertificateError, Identity, ServingIdentity, check
 from callboard.transport.listener import PortInUseError
 from callboard.transport.tls import CertificateReloader
-from callboard.util.futures import TimeLimit
 
 logger = logging.getLogger(__name__)
 
@@ -289,7 +288,7 @@ class _Channel:
         if self._connection is not None:
             self._connection.retire()
         try:
-            async with TimeLimit(grace_ms / 1000):
+            async with asyncio.timeout(grace_ms / 1000):
                 for call in list(self._calls):
                     await call.ended()
         except TimeoutError:

@@ -249,7 +249,7 @@ def _take_turns(own: Declaration, other: Declaration, value: Any, changes: list[
         try:
             stored = _encode_state(other, loaded)
             _encode_state(own, value)
-        except (TypeError, ValueError):  # the change violates a constraint, such as a minimum length
+        except TypeError, ValueError:  # the change violates a constraint, such as a minimum length
             return
         if unknown is not None:
             stored, unknown = other.restore_fields([unknown], loaded, stored)

@@ -31,10 +31,9 @@ from collections.abc import Callable, Sequence
 from contextvars import Context, copy_context
 from enum import StrEnum
 from random import Random
-from typing import Any, ClassVar, TypeAlias
+from typing import Any, ClassVar, override
 
 from attrs import define, field, frozen
-from typing_extensions import override
 
 from callboard.consensus.common import LeadershipFeed, apply_safely
 from callboard.consensus.interface import (
@@ -57,10 +56,10 @@ from callboard.consensus.interface import (
 )
 from callboard.util.futures import resolve
 
-Reachable: TypeAlias = Callable[[str, str], bool]
+type Reachable = Callable[[str, str], bool]
 """Whether the first replica can currently reach the second. False if either is frozen."""
 
-Span: TypeAlias = tuple[float, float]
+type Span = tuple[float, float]
 """Bounds of a uniformly random duration, in milliseconds."""
 
 

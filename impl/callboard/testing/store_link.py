@@ -18,7 +18,6 @@ from callboard.host.stores.base import StateStore
 from callboard.host.stores.batching import RolledBackError
 from callboard.host.stores.ping import ping_store
 from callboard.testing.virtual_time import call_outside, current_process
-from callboard.util.futures import TimeLimit
 
 LATENCY_MS = (0.1, 1.5)
 TIMEOUT_MS = 1_000
@@ -73,7 +72,7 @@ class StoreLink:
         reply: asyncio.Future[Any] = self._loop.create_future()
         call_outside(self._loop.call_later, self._delay_s(reply), self._arrive, apply, reply)
         try:
-            async with TimeLimit(self.faults.timeout_ms / 1000 + self.faults.slow_ms / 500):
+            async with asyncio.timeout(self.faults.timeout_ms / 1000 + self.faults.slow_ms / 500):
                 return await reply
         except TimeoutError:
             raise StoreUnavailableError("the store does not answer") from None

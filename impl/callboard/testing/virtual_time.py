@@ -32,10 +32,8 @@ from concurrent.futures import Future as ThreadFuture
 from contextlib import suppress
 from contextvars import Context, ContextVar, copy_context
 from heapq import heapify, heappop, heappush
-from typing import Any, NoReturn, TypeVar, TypeVarTuple
+from typing import Any, NoReturn, override
 from weakref import WeakKeyDictionary
-
-from typing_extensions import override
 
 START_S = 1000.0
 """Initial value of `VirtualLoop.time`."""
@@ -50,8 +48,6 @@ ROUNDS_MAX = 1_000_000
 _TASKS_NAMED_MAX = 30
 _CLOSE_ATTEMPTS = 100
 
-Result = TypeVar("Result")
-Args = TypeVarTuple("Args")
 
 _current: ContextVar[Process | None] = ContextVar("process", default=None)
 
@@ -60,7 +56,7 @@ class StuckError(RuntimeError):
     """The program is deadlocked, or livelocked so that virtual time cannot advance."""
 
 
-def run(main: Coroutine[Any, Any, Result], *, debug: bool | None = None) -> Result:
+def run[Result](main: Coroutine[Any, Any, Result], *, debug: bool | None = None) -> Result:
     """Run a coroutine like `asyncio.run`, but on a `VirtualLoop`.
 
     Returns:
@@ -133,7 +129,7 @@ def current_process() -> Process | None:
     return _current.get()
 
 
-def call_outside(function: Callable[..., Result], *args: Any) -> Result:
+def call_outside[Result](function: Callable[..., Result], *args: Any) -> Result:
     """Return `function(*args)`, called outside any simulated process.
 
     Tasks, callbacks and timers that it creates outlive the calling process and use the loop's own clock. Simulated
@@ -142,7 +138,7 @@ def call_outside(function: Callable[..., Result], *args: Any) -> Result:
     return _call_in(None, function, *args)
 
 
-def _call_in(process: Process | None, function: Callable[..., Result], *args: Any) -> Result:
+def _call_in[Result](process: Process | None, function: Callable[..., Result], *args: Any) -> Result:
     token = _current.set(process)
     try:
         return function(*args)
@@ -185,7 +181,7 @@ class Process:
         state = "dead" if not self.alive else "frozen" if self.frozen else "running"
         return f"<Process {self.name} {state}>"
 
-    def start(self, coroutine: Coroutine[Any, Any, Result]) -> asyncio.Task[Result]:
+    def start[Result](self, coroutine: Coroutine[Any, Any, Result]) -> asyncio.Task[Result]:
         """Run a coroutine in this process.
 
         Returns:
@@ -199,7 +195,7 @@ class Process:
             raise RuntimeError(f"process {self.name} is dead")
         return _call_in(self, self._loop.create_task, coroutine)
 
-    def call(self, function: Callable[..., Result], *args: Any) -> Result:
+    def call[Result](self, function: Callable[..., Result], *args: Any) -> Result:
         """Call a function in this process now."""
         return _call_in(self, function, *args)
 
@@ -280,8 +276,9 @@ class Process:
             task = self._held_tasks.pop()
             task._log_destroy_pending = False  # type: ignore[attr-defined]
             coroutine = task.get_coro()
-            # each `await` in cleanup needs one
-            for _ in range(_CLOSE_ATTEMPTS if inspect.iscoroutine(coroutine) else 0):
+            if not inspect.iscoroutine(coroutine):
+                continue
+            for _ in range(_CLOSE_ATTEMPTS):  # each `await` in cleanup needs one
                 with suppress(Exception, asyncio.CancelledError, BaseExceptionGroup):  # groups come from TaskGroup
                     coroutine.close()
                     break
@@ -412,7 +409,7 @@ class _Timer(_Handle):
         return any(each is self.context.get(_current) for each in processes) or any(each is owner for each in owners)
 
 
-class _Task(asyncio.Task[Result]):
+class _Task[Result](asyncio.Task[Result]):
     """A task hashed by sequence number, so that sets of tasks iterate deterministically."""
 
     __slots__ = ("number", "process")
@@ -480,7 +477,7 @@ class VirtualTime(asyncio.BaseEventLoop):
     # -- callbacks -------------------------------------------------------------------------------------------------
 
     @override
-    def call_soon(
+    def call_soon[*Args](
         self, callback: Callable[[*Args], object], *args: *Args, context: Context | None = None
     ) -> asyncio.Handle:
         if self._closed:
@@ -493,12 +490,12 @@ class VirtualTime(asyncio.BaseEventLoop):
         return handle  # type: ignore[return-value]
 
     @override
-    def call_later(
+    def call_later[*Args](
         self, delay: float, callback: Callable[[*Args], object], *args: *Args, context: Context | None = None
     ) -> asyncio.TimerHandle:
         return self._add_timer(self.time() + delay, callback, args, context)
 
-    def call_at(
+    def call_at[*Args](
         self, when: float, callback: Callable[[*Args], object], *args: *Args, context: Context | None = None
     ) -> asyncio.TimerHandle:
         """Schedule a callback for time `when` on the calling process's clock."""
@@ -557,12 +554,12 @@ class VirtualTime(asyncio.BaseEventLoop):
                     context.run(callback, args[0])
                 else:
                     context.run(callback, *args)
-            except (SystemExit, KeyboardInterrupt):
+            except SystemExit, KeyboardInterrupt:
                 raise
             except BaseException as error:  # noqa: BLE001 - also asyncio.CancelledError, as asyncio's loops do
                 what = {"message": f"Exception in callback {callback!r}", "exception": error, "handle": handle}
                 context.run(self.call_exception_handler, what)
-        del handle, callback, args  # on Python 3.12, a task's traceback refers to this frame, which would form a cycle
+        del handle, callback, args  # a task's traceback refers to this frame, which would form a cycle
 
     def _advance_time(self) -> None:
         """Wake any `settle` callers, or else advance the clock to the next timer."""
@@ -634,13 +631,13 @@ class VirtualTime(asyncio.BaseEventLoop):
     # -- tasks and async generators --------------------------------------------------------------------------------
 
     @override
-    def create_task(
+    def create_task[Result](
         self,
         coro: Generator[Any, None, Result] | Coroutine[Any, Any, Result],
         *,
         name: object = None,
         context: Context | None = None,
-        **options: Any,  # `eager_start`, since Python 3.14
+        **options: Any,  # `eager_start`
     ) -> asyncio.Task[Result]:
         if context is not None and _current not in context and _current.get() is not None:
             context = context.copy()  # other processes may use the same one
@@ -731,7 +728,7 @@ class VirtualLoop(VirtualTime):
 
     # -- threads and signals ---------------------------------------------------------------------------------------
 
-    def run_in_executor(
+    def run_in_executor[*Args, Result](
         self,
         executor: Executor | None,  # noqa: ARG002
         func: Callable[[*Args], Result],
@@ -752,7 +749,7 @@ class VirtualLoop(VirtualTime):
     def set_default_executor(self, executor: Executor) -> None:
         """Has no effect: see `run_in_executor`."""
 
-    def add_signal_handler(self, sig: int, callback: Callable[[*Args], object], *args: *Args) -> None:
+    def add_signal_handler[*Args](self, sig: int, callback: Callable[[*Args], object], *args: *Args) -> None:
         """Register a handler for `Process.send_signal`. Does nothing outside a simulated process."""
         process = _current.get()
         if process is not None:

@@ -22,7 +22,7 @@ from callboard.transport.tls import CertificateReloader, Certificates
 from callboard.transport.tunnels import ClientRejectedError, Tunnels
 from callboard.util.addresses import is_ip_address, parse_host_port
 from callboard.util.forks import mark_grpc_used
-from callboard.util.futures import TimeLimit, await_shielded
+from callboard.util.futures import await_shielded
 from callboard.util.permits import Permits
 
 STREAMS_PER_CONNECTION = 500
@@ -138,7 +138,7 @@ class GrpcChannel:
             asyncio.CancelledError: The calling task was cancelled.
         """
         try:
-            async with TimeLimit(min(CONNECT_MS / 1000, max(0.0, ends - asyncio.get_running_loop().time()))):
+            async with asyncio.timeout(min(CONNECT_MS / 1000, max(0.0, ends - asyncio.get_running_loop().time()))):
                 grpc_channel = await await_shielded(connection.dialled)
                 while not self._closed:
                     state = grpc_channel.get_state(try_to_connect=True)
@@ -198,7 +198,7 @@ class GrpcChannel:
         """
         failure = None
         try:
-            async with TimeLimit(HANDSHAKE_MS / 1000):
+            async with asyncio.timeout(HANDSHAKE_MS / 1000):
                 target = await self._find_target(certificates, tunnel_ended)
         except ClientRejectedError as error:
             reason, failure = str(error), ConnectFailure.CLIENT_CERTIFICATE
@@ -337,7 +337,7 @@ class _StreamCall:
         call = await self._wait_started()
         try:
             await call.write(message)
-        except (grpc.aio.AioRpcError, asyncio.InvalidStateError, grpc.aio.UsageError):
+        except grpc.aio.AioRpcError, asyncio.InvalidStateError, grpc.aio.UsageError:
             async with self._receiving:  # gRPC withholds the status until every message has been received
                 while (received := await self._receive(call)) is not None:
                     self._unread.append(received)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Any, TypeAlias
+from typing import Any
 
 import grpc.aio
 
@@ -15,7 +15,7 @@ HANDSHAKE_MS = 10_000
 REASON_KEY, ADDRESSES_KEY = "callboard-reason", "callboard-addresses-bin"
 """Trailing metadata for `Status.reason` and the comma-separated `Status.addresses`."""
 
-Options: TypeAlias = "list[tuple[str, Any]]"
+type Options = list[tuple[str, Any]]
 
 
 def keepalive_options(idle_ms: int, timeout_ms: int) -> Options:

@@ -6,7 +6,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 import grpc
 import grpc.aio
@@ -47,7 +47,6 @@ METHOD_CANCELLED = Status(Code.CANCELLED, "the method was cancelled")
 """Sent when a handler is cancelled, since gRPC would otherwise leave the client's call hanging."""
 
 Context = grpc.aio.ServicerContext[Any, Any]
-Returned = TypeVar("Returned")
 
 
 class GrpcServer:
@@ -196,7 +195,7 @@ def _make_stream_handler(service: Service, method: StreamMethod, begin: Callable
     return serve
 
 
-async def _run(service: Service, call: _ServerCall, method: Callable[[], Awaitable[Returned]]) -> Returned:
+async def _run[Returned](service: Service, call: _ServerCall, method: Callable[[], Awaitable[Returned]]) -> Returned:
     """Authorize the client and run the handler, converting a StatusError or stray cancellation to a call status."""
     try:
         call.admit(service)

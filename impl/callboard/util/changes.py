@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import asyncio
 
-from callboard.util.futures import TimeLimit
-
 
 class ChangeNotifier:
     """Wakes the tasks that wait for a change."""
@@ -22,7 +20,7 @@ class ChangeNotifier:
         """Wait for the next `notify`. Return normally if `timeout_s` elapses first."""
         event = self._event
         try:
-            async with TimeLimit(timeout_s):
+            async with asyncio.timeout(timeout_s):
                 await event.wait()
         except TimeoutError:
             pass

@@ -1,14 +1,9 @@
-"""Future and timeout helpers that behave the same on all supported Python versions."""
+"""Helpers for futures and events."""
 
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Any, TypeVar
-
-if TYPE_CHECKING:
-    from types import TracebackType
-
-Result = TypeVar("Result")
+from typing import Any
 
 
 def resolve(future: asyncio.Future[Any], result: object) -> None:
@@ -24,10 +19,10 @@ def fail(future: asyncio.Future[Any], error: Exception) -> None:
         future.exception()
 
 
-async def await_shielded(future: asyncio.Future[Result]) -> Result:
+async def await_shielded[Result](future: asyncio.Future[Result]) -> Result:
     """Return a future's result, leaving the future running if the caller is cancelled.
 
-    Unlike `asyncio.shield` in Python 3.14 and later, this does not log an exception that the future raises afterwards.
+    Unlike `asyncio.shield`, this does not log an exception that the future raises afterwards.
 
     Raises:
         asyncio.CancelledError: The caller or the future was cancelled.
@@ -66,27 +61,3 @@ class Latch:
         if not self._is_set:
             self._event = self._event or asyncio.Event()
             await self._event.wait()
-
-
-class TimeLimit:
-    """A replacement for `asyncio.timeout` that raises TimeoutError after `limit_s` seconds (None for no limit).
-
-    Before Python 3.11.3 (Debian 12 ships 3.11.2), `asyncio.timeout` raises CancelledError instead if the task was
-    cancelled earlier, which would abort cleanup code.
-    """
-
-    def __init__(self, limit_s: float | None) -> None:
-        self._timeout = asyncio.timeout(limit_s)  # noqa: TID251 - this class is the replacement
-
-    async def __aenter__(self) -> asyncio.Timeout:
-        self._task = asyncio.current_task()
-        self._cancellations = self._task.cancelling() if self._task else 0
-        return await self._timeout.__aenter__()
-
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        await self._timeout.__aexit__(kind, error, traceback)
-        expired = kind is asyncio.CancelledError and self._timeout.expired()
-        if expired and self._task and self._task.cancelling() <= self._cancellations:
-            raise TimeoutError from error

@@ -17,7 +17,7 @@ from contextlib import suppress
 from pathlib import Path
 
 _LINUX_CLOCK_BOOTTIME = 7
-"""The kernel's number. A Python that was built with old headers, such as conda-forge's 3.12.3, lacks the name."""
+"""The kernel's number. A Python that was built with old headers lacks the name."""
 _CLOCKS = ("CLOCK_BOOTTIME", "CLOCK_MONOTONIC_RAW", "CLOCK_MONOTONIC")
 _NAMED_CLOCK = next((getattr(time, name) for name in _CLOCKS if hasattr(time, name)), 0)
 LEASE_CLOCK: int = _LINUX_CLOCK_BOOTTIME if sys.platform == "linux" else _NAMED_CLOCK

@@ -145,8 +145,8 @@ def _release() -> None:
 def _restore_defaults() -> None:
     """Restore default signal handling in a forked child.
 
-    Up to Python 3.11, asyncio delivers a child's signals to the parent's event loop, so a process pool that terminated
-    its workers would also stop the host.
+    A child inherits the event loop's handlers. With them, a process pool could not terminate its workers, or would
+    stop the host instead.
     """
     if _handled:
         signal.set_wakeup_fd(-1)

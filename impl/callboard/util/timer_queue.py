@@ -8,10 +8,9 @@ from collections.abc import Callable
 from contextvars import copy_context
 from functools import partial
 from heapq import heapify, heappop, heappush
-from typing import Any, TypeAlias, TypeVar
+from typing import Any
 
-Item = TypeVar("Item")
-Cancel: TypeAlias = Callable[[], object]
+type Cancel = Callable[[], object]
 
 
 class TimerQueue:
@@ -30,7 +29,7 @@ class TimerQueue:
         self._handle: asyncio.TimerHandle | None = None
         self._due_s = math.inf
 
-    def add(self, due_s: float, callback: Callable[[Item], object], item: Item) -> Cancel:
+    def add[Item](self, due_s: float, callback: Callable[[Item], object], item: Item) -> Cancel:
         """Call `callback(item)` at `due_s` on the event loop's clock. Returns an idempotent function to cancel it."""
         callbacks = self._callbacks
         if len(self._heap) > 4 * len(callbacks) + 100:

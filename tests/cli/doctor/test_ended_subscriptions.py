@@ -15,7 +15,7 @@ pytestmark = pytest.mark.virtual_time
 
 class Room(Actor):
     @method(interleave=True)
-    async def follow(self, greets: bool) -> AsyncGenerator[int, None]:
+    async def follow(self, greets: bool) -> AsyncGenerator[int]:
         if greets:
             yield 0
         await asyncio.Event().wait()

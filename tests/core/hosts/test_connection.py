@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from itertools import count
-from typing import TypeVar
 from unittest.mock import Mock
 
 import pytest
@@ -54,7 +53,6 @@ REPLICAS = ("r1:1", "r2:1", "r3:1")
 TIMES = HandoffSettings(lease_ms=6000)
 TIMEOUT_MS = 2000
 RECORD = HostRecord("a", "a:1", ("cart",), process="-")
-Effect = TypeVar("Effect")
 
 
 class Driver:
@@ -79,7 +77,7 @@ class Driver:
         self.effects = self.connection.handle(event, self.now_ms)
         return self.effects
 
-    def of(self, kind: type[Effect]) -> list[Effect]:
+    def of[Effect](self, kind: type[Effect]) -> list[Effect]:
         return [each for each in self.effects if isinstance(each, kind)]
 
     @property

@@ -24,7 +24,7 @@ def test_java_major_version_is_parsed(tmp_path: Path, version: str, major: int) 
 
 
 def test_java_home_is_preferred_unless_too_old(tmp_path: Path) -> None:
-    new, old = fake_java(tmp_path / "new", "21.0.1"), fake_java(tmp_path / "old", "1.8.0")
+    new, old = fake_java(tmp_path / "new", "25.0.1"), fake_java(tmp_path / "old", "1.8.0")
     assert tools.find_java({"JAVA_HOME": str(tmp_path / "new"), "PATH": str(old.parent)}) == new
     assert tools.find_java({"JAVA_HOME": str(tmp_path / "old"), "PATH": str(new.parent)}) == new
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import functools
 import inspect
-import sys
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass
@@ -15,7 +14,6 @@ from typing import Any
 import attrs
 import pydantic
 import pytest
-from typing_extensions import TypeAliasType
 
 from callboard.host import (
     ActivationFailedError,
@@ -333,7 +331,6 @@ def test_startup_failure_exits_with_one_line_error() -> None:
 
 def test_unused_annotations_are_not_evaluated() -> None:
     """Annotations outside `@method` may use names that are imported only for type checking."""
-    # Python 3.14 evaluates annotations lazily, so there the source is compiled without the `__future__` import.
     source = """
 class Job(Actor):
     pool: Pool
@@ -341,7 +338,7 @@ class Job(Actor):
     async def on_deactivate(self, reason: Reason) -> None: ...
 """
     names: dict[str, Any] = {"Actor": Actor}
-    exec(compile(source, "job.py", "exec", dont_inherit=sys.version_info >= (3, 14)), names)  # noqa: S102
+    exec(compile(source, "job.py", "exec", dont_inherit=True), names)  # noqa: S102
     assert ActorType.from_class(names["Job"]).name == "Job"
 
 
@@ -429,7 +426,7 @@ def test_mistakes_in_a_class_are_reported(mistake: Callable[[], object], text: s
         mistake()
 
 
-Numbers = TypeAliasType("Numbers", AsyncIterator[int])
+type Numbers = AsyncIterator[int]
 
 
 def test_stream_type_alias_is_accepted() -> None:

@@ -59,7 +59,7 @@ class Wallet(Actor):
         raise ValueError("the provider declined")
 
     @method(interleave=True)
-    async def watch(self, delay_ms: int = 0, reminds: bool = False) -> AsyncGenerator[int, None]:
+    async def watch(self, delay_ms: int = 0, reminds: bool = False) -> AsyncGenerator[int]:
         Wallet.subscribers += 1
         try:
             await asyncio.sleep(delay_ms / 1000)
@@ -148,7 +148,7 @@ class Game(Actor):
         return self.events
 
     @method(interleave=True)
-    async def follow(self, then: str = "") -> AsyncGenerator[None, None]:
+    async def follow(self, then: str = "") -> AsyncGenerator[None]:
         try:
             yield
             await self.changed.wait()

@@ -170,7 +170,7 @@ def optional_keys(*names):
 @dataclass
 class Tree:
     totals: Totals
-    children: list["Tree"]
+    children: list[Tree]
 
 
 def compare(old, new):

@@ -493,7 +493,7 @@ def test_shared_mutable_default_is_rejected(library: str) -> None:
     for default in (*mutable, 1, "a", (1,), frozenset({1}), Path("a"), Fixed()):
         try:
             kind = declare_with_default(library, type(default), default)
-        except (TypeError, ValueError, RuntimeError):  # the library itself rejects the default, or its type
+        except TypeError, ValueError, RuntimeError:  # the library itself rejects the default, or its type
             continue
         if default in mutable and kind().value is kind().value:
             with pytest.raises(TypeError, match=r"State\.value has the mutable default"):

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from hypothesis.stateful import RuleBasedStateMachine
 
 from callboard.testing.virtual_time import VirtualLoop, advance, settle
-
-Result = TypeVar("Result")
 
 
 class LoopMachine(RuleBasedStateMachine):
@@ -19,7 +17,7 @@ class LoopMachine(RuleBasedStateMachine):
         super().__init__()
         self.loop = VirtualLoop()
 
-    def call(self, function: Callable[..., Result], *arguments: Any, **named: Any) -> Result:
+    def call[Result](self, function: Callable[..., Result], *arguments: Any, **named: Any) -> Result:
         """Call a function on the loop, and then run the callbacks that are due."""
 
         async def run() -> Result:

@@ -144,7 +144,7 @@ class SaveMachine(RuleBasedStateMachine):
     def compare(self) -> None:
         try:
             survives = self.declared.decode(self.declared.encode(self.order)) == self.order
-        except (ValueError, msgspec.ValidationError):
+        except ValueError, msgspec.ValidationError:
             survives = False
         try:
             stored, _ = self.attribute.prepare()

@@ -160,7 +160,7 @@ async def _close(adapter: Adapter, *, ignore_errors: bool) -> None:
 
 
 @types.coroutine
-def _observe(work: Coroutine[Any, Any, None], on_suspend: Callable[[], None]) -> Generator[Any, None, None]:
+def _observe(work: Coroutine[Any, Any, None], on_suspend: Callable[[], None]) -> Generator[Any]:
     """Await `work`, and call `on_suspend` whenever it yields to the event loop."""
     step: Callable[[], object] = partial(work.send, None)
     while True:

@@ -109,7 +109,7 @@ class JournalMachine(RuleBasedStateMachine):
             write()
         except NoDescriptorError:
             pass  # the replica continues, so nothing may have changed
-        except (SimulatedCrash, OSError):
+        except SimulatedCrash, OSError:
             self.restart({self.durable, result}, power_loss)
         else:
             self.current = self.durable = result

@@ -166,12 +166,12 @@ class RawBookkeeper(Actor):
             return await self.apply_all(run, self.scripts.steps[script])
 
     @method
-    async def stream_alone(self, script: int) -> AsyncGenerator[list[str], None]:
+    async def stream_alone(self, script: int) -> AsyncGenerator[list[str]]:
         async with aclosing(self.yield_each_step(script, is_writer=True)) as results:
             async for made in results:
                 yield made
 
-    async def yield_each_step(self, script: int, *, is_writer: bool) -> AsyncGenerator[list[str], None]:
+    async def yield_each_step(self, script: int, *, is_writer: bool) -> AsyncGenerator[list[str]]:
         with self.running(script, is_writer=is_writer) as run:
             for step in self.scripts.steps[script]:
                 await self.apply(run, step)
@@ -226,7 +226,7 @@ class RawBookkeeper(Actor):
             return await self.apply_all(run, self.scripts.steps[script])
 
     @method(interleave=True)
-    async def stream(self, script: int) -> AsyncGenerator[list[str], None]:
+    async def stream(self, script: int) -> AsyncGenerator[list[str]]:
         self.audit.may_fail = True  # if it writes, the subscriptions that share its copy fail too
         async with aclosing(self.yield_each_step(script, is_writer=False)) as results:
             async for made in results:
@@ -243,7 +243,7 @@ class RawBookkeeper(Actor):
         return shown
 
     @method(interleave=True)
-    async def follow(self, script: int) -> AsyncGenerator[list[str], None]:
+    async def follow(self, script: int) -> AsyncGenerator[list[str]]:
         yield await self.peek(script)
 
     @method
@@ -358,7 +358,7 @@ class Bookkeeper(RawBookkeeper):
         return shown
 
     @method(interleave=True)
-    async def follow(self, script: int) -> AsyncGenerator[list[str], None]:
+    async def follow(self, script: int) -> AsyncGenerator[list[str]]:
         while True:
             yield await self.peek(script)
             await self.context.wait_for_change()

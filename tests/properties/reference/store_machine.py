@@ -7,7 +7,7 @@ every fencing token ever granted is retried, as a stale host would.
 from __future__ import annotations
 
 from collections.abc import Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 from attrs import define, evolve, field, frozen
@@ -39,12 +39,11 @@ from harness.checkers.violation import PropertyViolation
 from spec.model.stores import Cluster, Store, StoreHasOneCluster
 from tests.support.models import SideBySide, agree
 
-Result = TypeVar("Result")
 CLUSTERS_MAX = 3
 """Small, so that clusters often return to a store."""
 
 
-def run_sync(access: Coroutine[Any, Any, Result]) -> Result:
+def run_sync[Result](access: Coroutine[Any, Any, Result]) -> Result:
     """Return the result of a coroutine that never suspends."""
     try:
         access.send(None)

@@ -6,12 +6,11 @@ import json
 import re
 import time
 from itertools import count
-from typing import Any
+from typing import Any, override
 
 import pytest
 from attrs import evolve
 from prometheus_client import generate_latest
-from typing_extensions import override
 
 from callboard.core.state.commands import CommitHostBatch, Removal
 from callboard.core.state.records import CommandResult

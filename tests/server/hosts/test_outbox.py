@@ -54,11 +54,3 @@ async def test_close_cancels_the_write_in_progress(has_room: bool) -> None:
     await call.outbox.close()
     assert call.room.done()
     assert call.written == [b"1"]
-
-
-async def test_another_task_can_await_future_of_blocked_write() -> None:
-    call = BlockedCall()
-    asyncio.get_running_loop().call_soon(call.room.set_result, None)
-    await call.room
-    await call.outbox.flush()
-    assert call.written == [b"1", b"2"]

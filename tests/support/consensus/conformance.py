@@ -133,7 +133,7 @@ class Cluster(abc.ABC):
             if engine is not None:
                 try:
                     return await engine.propose(command, timeout_ms=TIMEOUT_MS)
-                except (NotApplied, OutcomeUnknown):
+                except NotApplied, OutcomeUnknown:
                     pass
             await asyncio.sleep(0.01)
         raise AssertionError(f"{command!r} was not acknowledged within {DEADLINE_S} s")

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
 from contextvars import Context, copy_context
 from functools import partial
-from typing import Any, TypeAlias, TypeVar
+from typing import Any
 
 from attrs import define, evolve, field
 
@@ -22,9 +22,7 @@ from callboard.host.common.errors import StoreUnavailableError
 from callboard.transport import ServerCall, Service, Status, StreamMethod, Transport
 from callboard.util.futures import await_shielded
 
-Result = TypeVar("Result")
-
-Event: TypeAlias = tuple[str, object, Callable[[], object]]
+type Event = tuple[str, object, Callable[[], object]]
 """An enabled event: its kind, its target, and the function that triggers it."""
 
 
@@ -72,7 +70,7 @@ class Gate:
         self._abandoned: list[SuspendedOperation] = []
         """Abandoned operations, which can still take effect."""
 
-    async def run(
+    async def run[Result](
         self,
         kind: str,
         work: Callable[[], Awaitable[Result]],

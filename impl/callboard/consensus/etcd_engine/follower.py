@@ -13,7 +13,6 @@ from callboard.consensus.etcd_engine.errors import EtcdRejected, EtcdUnreachable
 from callboard.consensus.etcd_engine.layout import CorruptRecord, Keys, LogEntry, decode, end_of
 from callboard.consensus.etcd_engine.snapshots import read_manifest, read_snapshot
 from callboard.consensus.interface import StateMachine
-from callboard.util.futures import TimeLimit
 
 logger = logging.getLogger(__name__)
 
@@ -84,7 +83,7 @@ class LogFollower:
         while self.applied_index < index:
             progress = self._progress
             try:
-                async with TimeLimit(0.3):
+                async with asyncio.timeout(0.3):
                     await progress.wait()
             except TimeoutError:
                 if not self._loading.locked():

@@ -16,14 +16,11 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Iterator
-from typing import TypeVar
 
 import msgspec
 from attrs import frozen
 
 from callboard.consensus.etcd_engine.errors import RevisionRollback
-
-RecordT = TypeVar("RecordT")
 
 
 class CorruptRecord(Exception):
@@ -103,7 +100,7 @@ def encode(record: EtcdIdentity | Candidate | Head | LogEntry | Manifest) -> byt
     return msgspec.msgpack.encode(record)
 
 
-def decode(kind: type[RecordT], key: bytes, value: bytes) -> RecordT:
+def decode[RecordT](kind: type[RecordT], key: bytes, value: bytes) -> RecordT:
     """Return the record of type `kind` encoded in `value`.
 
     Raises:

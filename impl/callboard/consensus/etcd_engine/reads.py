@@ -13,7 +13,7 @@ from callboard.consensus.etcd_engine.errors import EtcdRejected, EtcdUnreachable
 from callboard.consensus.etcd_engine.follower import LogFollower
 from callboard.consensus.etcd_engine.layout import Head, Keys, decode, end_of
 from callboard.consensus.interface import ReadFailed
-from callboard.util.futures import TimeLimit, await_shielded, fail
+from callboard.util.futures import await_shielded, fail
 
 RETRY_PAUSE_S = 0.05
 
@@ -34,7 +34,7 @@ class LinearizableReads:
         """See `Engine.read_barrier`."""
         failure = "no response to reading the log head"
         try:
-            async with TimeLimit(timeout_ms / 1000):
+            async with asyncio.timeout(timeout_ms / 1000):
                 while True:
                     if self._closed is not None:
                         raise ReadFailed(self._closed)

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, override
 
 from attrs import frozen
-from typing_extensions import override
 
 from callboard.consensus.etcd_engine.options import EtcdOptions
 from callboard.consensus.interface import Engine, StateMachine

@@ -6,7 +6,7 @@ one of the records below, with all values in range, or raises `BadMessage`.
 
 from __future__ import annotations
 
-from typing import Annotated, TypeAlias
+from typing import Annotated
 
 import msgspec
 from msgspec import Meta
@@ -14,9 +14,9 @@ from msgspec import Meta
 LARGEST = 2**62
 """An upper bound for indexes and terms. Larger values on the wire are invalid."""
 
-Index: TypeAlias = Annotated[int, Meta(ge=1, le=LARGEST)]
-Count: TypeAlias = Annotated[int, Meta(ge=0, le=LARGEST)]
-Entry: TypeAlias = tuple[Annotated[bytes, Meta(min_length=1)], Index, Count]
+type Index = Annotated[int, Meta(ge=1, le=LARGEST)]
+type Count = Annotated[int, Meta(ge=0, le=LARGEST)]
+type Entry = tuple[Annotated[bytes, Meta(min_length=1)], Index, Count]
 """(command, index, term), in the library's order. The command's first byte is its kind."""
 
 
@@ -136,7 +136,7 @@ class Pong(_Record, frozen=True, tag="ping!"):
     number: Count
 
 
-Message: TypeAlias = (
+type Message = (
     RequestVote
     | Vote
     | RequestPreVote

@@ -33,7 +33,7 @@ from callboard.consensus.pysyncobj_engine.journal import JOURNAL_FILE, JournalCo
 from callboard.consensus.pysyncobj_engine.options import PysyncobjOptions
 from callboard.consensus.pysyncobj_engine.raft_library import require_supported_library
 from callboard.consensus.pysyncobj_engine.transport import RaftLinks
-from callboard.util.futures import TimeLimit, await_shielded, resolve
+from callboard.util.futures import await_shielded, resolve
 from callboard.util.threads import DaemonWorker
 
 logger = logging.getLogger(__name__)
@@ -195,7 +195,7 @@ class PysyncobjEngine:
         proposal = core.propose(command, lambda outcome: resolve(future, outcome))
         self._wake.set()
         try:
-            async with TimeLimit(timeout_ms / 1000):
+            async with asyncio.timeout(timeout_ms / 1000):
                 outcome = await future
         except TimeoutError:
             if core.withdraw(proposal):
@@ -220,7 +220,7 @@ class PysyncobjEngine:
         ticket = core.read_barrier(lambda outcome: resolve(future, outcome))
         self._wake.set()
         try:
-            async with TimeLimit(timeout_ms / 1000):
+            async with asyncio.timeout(timeout_ms / 1000):
                 outcome = await future
         except TimeoutError:
             raise ReadFailed(f"not confirmed within {timeout_ms} ms") from None

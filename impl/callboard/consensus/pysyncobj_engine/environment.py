@@ -6,7 +6,7 @@ import asyncio
 import random
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 from attrs import field, frozen
 
@@ -16,9 +16,9 @@ from callboard.consensus.pysyncobj_engine.tracing import TraceSink
 from callboard.transport.dialer import open_connection
 from callboard.transport.listener import Listener
 
-OpenDirectory: TypeAlias = Callable[[Path, str, tuple[str, ...]], tuple[Directory, Disk, Callable[[], None]]]
+type OpenDirectory = Callable[[Path, str, tuple[str, ...]], tuple[Directory, Disk, Callable[[], None]]]
 """Opens a data directory, given its path, the replica ID and the peer IDs. The returned callable unlocks it."""
-Connect: TypeAlias = Callable[..., Awaitable[tuple[asyncio.StreamReader, asyncio.StreamWriter]]]
+type Connect = Callable[..., Awaitable[tuple[asyncio.StreamReader, asyncio.StreamWriter]]]
 
 
 @frozen

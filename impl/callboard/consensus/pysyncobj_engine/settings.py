@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from random import Random
-from typing import Any, ClassVar
+from typing import Any, ClassVar, override
 
 from attrs import field, frozen
-from typing_extensions import override
 
 from callboard.consensus.interface import Engine, EngineSettings, StateMachine, flag
 from callboard.consensus.pysyncobj_engine.identity import IDENTITY_FILE

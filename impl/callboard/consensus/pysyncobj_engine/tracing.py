@@ -7,14 +7,12 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Callable
-from typing import TypeAlias, TypeVar
 
 from callboard.consensus.interface import ApplyResult
 from callboard.consensus.pysyncobj_engine import codec
 
-TraceSink: TypeAlias = Callable[[str, dict[str, object]], None]
+type TraceSink = Callable[[str, dict[str, object]], None]
 """Receives an event's name and fields. It must not raise."""
-Outcome = TypeVar("Outcome")
 
 
 def entry_name(content: bytes) -> str:
@@ -34,7 +32,7 @@ def trace_sends(trace: TraceSink, send: Callable[[str, bytes], bool]) -> Callabl
     return sends
 
 
-def trace_commits(trace: TraceSink, done: Callable[[Outcome], None]) -> Callable[[Outcome], None]:
+def trace_commits[Outcome](trace: TraceSink, done: Callable[[Outcome], None]) -> Callable[[Outcome], None]:
     """Wrap `done` to trace a committed proposal."""
 
     def ends(outcome: Outcome) -> None:

@@ -30,7 +30,6 @@ from callboard.consensus.pysyncobj_engine.options import PysyncobjOptions
 from callboard.transport.identity import CertificateError, ReplicaIdentity, check, peer_identity
 from callboard.transport.listener import AddressError, AddressNotYetError, Listener, get_peer_ip
 from callboard.util.addresses import find_exposed_host
-from callboard.util.futures import TimeLimit
 from callboard.util.log_throttle import RejectionThrottle
 
 logger = logging.getLogger(__name__)
@@ -264,7 +263,7 @@ class RaftLinks:
     async def _dial(self, peer: Peer) -> None:
         writer: asyncio.StreamWriter | None = None
         try:
-            async with TimeLimit(self._options.handshake_ms / 1000):
+            async with asyncio.timeout(self._options.handshake_ms / 1000):
                 reader, writer = await self._connect(
                     peer.host,
                     peer.port,
@@ -277,7 +276,7 @@ class RaftLinks:
                     writer.write(_encode_frame(_encoder.encode(own)))
                     await writer.drain()
                     hello = await self._read_hello(reader)
-                except (OSError, asyncio.IncompleteReadError):
+                except OSError, asyncio.IncompleteReadError:
                     raise PeerRejected(REJECTED_BY_PEER if self._certificates else CLOSED_WITHOUT_TLS) from None
                 if hello.replica_id != peer.replica_id:
                     raise PeerRejected(

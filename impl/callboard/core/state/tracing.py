@@ -11,7 +11,6 @@ Where time matters, `now_ms` is the emitter's own clock reading.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import TypeVar
 
 from callboard.core.state.commands import CommitBatch, ConfirmEpoch, Request
 from callboard.core.state.records import CommandResult, ReplicatedState
@@ -26,10 +25,9 @@ TraceSink = Callable[[str, Fields], None]
 """Receives an action's name and fields. It must not raise or call back into the protocol."""
 
 Step = tuple[str, Fields]
-Effect = TypeVar("Effect")
 
 
-def iter_steps(
+def iter_steps[Effect](
     noted: Sequence[tuple[int, Step]], effects: Sequence[Effect], step_of: Callable[[Effect], Step | None]
 ) -> Iterator[Step]:
     """Yield the specification steps of one `handle` call, in order.

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Awaitable, Callable, Iterable
-from typing import ClassVar, NoReturn, TypeAlias, Unpack
+from typing import ClassVar, NoReturn, Unpack
 
 from attrs import frozen
 
-from callboard.host.actor.base import A, Actor, ActorContext
+from callboard.host.actor.base import Actor, ActorContext
 from callboard.host.common.invocation import CallOptions
 from callboard.host.common.validation import find_name_problem, find_number_problem
 
-KeyQuery: TypeAlias = Callable[[], Awaitable[Iterable[str]] | Iterable[str]]
+type KeyQuery = Callable[[], Awaitable[Iterable[str]] | Iterable[str]]
 
 
 class OwnedKey:
@@ -42,7 +42,7 @@ class OwnedKey:
         """Whether the key is moving, lost or no longer listed. The function should then return."""
         return self._context.leaving
 
-    def actor(self, actor_class: type[A], actor_id: str, **options: Unpack[CallOptions]) -> A:
+    def actor[A: Actor](self, actor_class: type[A], actor_id: str, **options: Unpack[CallOptions]) -> A:
         """Return a reference to an actor on any host. Its calls are not fenced: pass `fence` if the actor needs it.
 
         Args:

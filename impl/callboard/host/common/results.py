@@ -11,8 +11,7 @@ import asyncio
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable
-
-from typing_extensions import override
+from typing import override
 
 from callboard.transport import Code, StatusError
 

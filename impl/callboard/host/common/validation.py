@@ -46,7 +46,7 @@ def check_string_map(field: str, value: object) -> None:
     """Raise SettingError unless `value` maps strings to strings."""
     try:
         pairs = dict(value)  # type: ignore[call-overload]
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         pairs = {None: None}
     if not all(isinstance(text, str) for pair in pairs.items() for text in pair):
         raise SettingError(f"{field}: {value!r:.80} is not a mapping of strings to strings")

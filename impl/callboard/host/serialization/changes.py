@@ -112,7 +112,7 @@ def _reduce_dict(value: Any, item: Shape, payload: Payload, former: Payload) -> 
     if {*map(type, entries), *map(type, before)} not in ({str}, {int}):
         # Equal keys can differ in type. If 1.0 or True replaced 1 unchecked, a `dict[int, ...]` would not load again.
         entries, before = ({encode(key): part for key, part in each.items()} for each in (entries, before))
-    differ = map(ne, entries.values(), map(before.get, entries))
+    differ = map(ne, entries.values(), map(before.get, entries), strict=True)
     return {
         key: extract_changes(value[key], item, entries[stored], before[stored]) if stored in before else value[key]
         for key, stored in compress(zip(value, entries, strict=True), differ)
@@ -122,7 +122,7 @@ def _reduce_dict(value: Any, item: Shape, payload: Payload, former: Payload) -> 
 def _reduce_list(value: Any, item: Shape, payload: Payload, former: Payload) -> Any:
     parts = _split_list(payload)
     old = _split_list(former)
-    places = list(compress(count(), map(ne, parts, old)))
+    places = list(compress(count(), map(ne, parts, old, strict=False)))
     if len(places) <= len(parts) // 2 + 1:
         return [extract_changes(value[at], item, parts[at], old[at]) for at in places] + value[len(old) :]
     encoded = list(map(bytes, parts))  # items have moved

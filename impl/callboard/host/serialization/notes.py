@@ -184,7 +184,7 @@ def _agree(one: Any, other: Any, stored: Any) -> bool:
     if type(one) is type(other) is type(stored) is dict:
         return all(_agree(one.get(key), other.get(key), part) for key, part in stored.items())
     if type(one) is type(other) is type(stored) is list and len(one) == len(other) == len(stored):
-        return all(map(_agree, one, other, stored))
+        return all(map(_agree, one, other, stored, strict=True))
     return one == other or encode(one) == encode(other)  # nan is not equal to itself
 
 

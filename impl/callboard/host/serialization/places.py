@@ -282,7 +282,7 @@ class Places:
         while self._deferred:
             for path, parts in self._deferred.pop(max(self._deferred)).items():
                 if isinstance(old := self.get(path), tuple):
-                    new = getattr(old, "_make", tuple)(map(parts.get, range(len(old)), old))
+                    new = getattr(old, "_make", tuple)(map(parts.get, range(len(old)), old, strict=True))
                 else:
                     new = frozenset((self._index_keys(old) | parts).values())
                 if path:

@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextvars import Context
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import msgspec
 from attrs import Factory, define
@@ -20,8 +20,6 @@ from attrs import Factory, define
 from callboard.host.common.errors import StoreError, StoreUnavailableError
 from callboard.host.stores.base import WAITING_MAX
 from callboard.util.futures import fail, resolve
-
-Request = TypeVar("Request")
 
 BATCH_REQUESTS_MAX = 128
 BATCH_BYTES_MAX = 1024 * 1024
@@ -65,7 +63,7 @@ class _Queue:
     """Why the last batch failed; empty if it succeeded."""
 
 
-class Batcher(Generic[Request]):
+class Batcher[Request]:
     """Queues requests and executes them in batches, in tasks that no caller can cancel.
 
     Args:

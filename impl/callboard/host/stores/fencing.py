@@ -20,7 +20,7 @@ hosts can then neither read nor write, and no leftover token, however high, can 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import LiteralString, TypeAlias, cast
+from typing import LiteralString, cast
 
 from callboard.core.state.versions import COUNTER_BITS
 from callboard.host.common.errors import StaleFenceError, StoreError, StoreTakenError
@@ -30,7 +30,7 @@ from callboard.util.text import format_command
 
 TOKEN_REQUIRED = "the namespace has policy exclusive in this store, so a write without a fencing token is rejected"  # noqa: S105
 
-SqlValue: TypeAlias = str | int
+type SqlValue = str | int
 
 
 # @spec: tla/handoff/ExclusiveTurns.tla::StoreAccepts, StoreRejects

@@ -19,7 +19,6 @@ from callboard.host.stores.base import WAITING_MAX
 from callboard.host.stores.batching import RolledBackError
 from callboard.host.stores.postgres_pool import UNREPLICATED, Connector, PostgresPool, list_outage_errors
 from callboard.host.stores.postgres_url import DatabaseUrl
-from callboard.util.futures import TimeLimit
 from callboard.util.permits import Permits
 
 _MARK = "callboard.session"
@@ -51,7 +50,7 @@ class Session:
     async def _run(self, how: str, statement: str, *arguments: Any, timeout_ms: int = 0) -> Any:
         timeout_ms = timeout_ms or self._timeout_ms
         try:
-            async with TimeLimit(timeout_ms / 1000):
+            async with asyncio.timeout(timeout_ms / 1000):
                 result = await getattr(self._connection, how)(statement, *arguments)
         except (TimeoutError, asyncio.CancelledError) as error:
             # Terminate before the next event loop iteration, in which asyncpg would send its cancel request.
@@ -250,7 +249,7 @@ class Sessions:
             except RolledBackError:
                 self._responded_s = loop.time()
                 raise
-            except (ConnectionError, asyncpg.PostgresConnectionError):
+            except ConnectionError, asyncpg.PostgresConnectionError:
                 pool.expire()  # after a network outage, each idle connection would fail one more operation
                 raise
             except TimeoutError:

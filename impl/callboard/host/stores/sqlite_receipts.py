@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sqlite3
-from typing import TypeAlias
 
 from callboard.host.stores.receipts import (
     EXPIRIES,
@@ -18,7 +17,7 @@ from callboard.host.stores.receipts import (
 )
 from callboard.host.stores.sqlite_schema import NOW_MS
 
-Place: TypeAlias = tuple[str, str, str, bytes]
+type Place = tuple[str, str, str, bytes]
 """The namespace, type, id and key of a generated key's receipt, or of a row in the index of expiries."""
 
 _ROWS = """

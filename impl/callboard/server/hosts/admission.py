@@ -11,7 +11,6 @@ from collections import OrderedDict
 
 from callboard.consensus.interface import Engine, ReadFailed
 from callboard.core.hosts.leases import PROBE_HOLD_MS
-from callboard.util.futures import TimeLimit
 
 BATCH_SIZE = 20
 BATCH_INTERVAL_S = 0.01
@@ -87,7 +86,7 @@ class QuorumProbes:
             self._confirming = asyncio.ensure_future(self._confirm())
         self.waiting += 1
         try:
-            async with TimeLimit(PROBE_HOLD_MS / 1000):
+            async with asyncio.timeout(PROBE_HOLD_MS / 1000):
                 await self._confirmed.wait()
             await self._admissions.admit()
         except TimeoutError:

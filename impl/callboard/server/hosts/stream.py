@@ -13,7 +13,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import TypeAlias
 
 from callboard.protos.generated import host_pb2, relays_pb2
 from callboard.server.failing_work import OUTAGE_S
@@ -25,7 +24,7 @@ from callboard.server.hosts.relay import Relay, wait_first_status
 from callboard.server.logs import get_logger
 from callboard.transport import OK, Code, ServerCall, Status
 from callboard.util.changes import ChangeNotifier
-from callboard.util.futures import TimeLimit, await_shielded
+from callboard.util.futures import await_shielded
 from callboard.util.log_throttle import LogThrottle
 
 log = get_logger(__name__)
@@ -149,7 +148,7 @@ class RelayedRoute:
         self._relay.end(self._number, self._to_host)
 
 
-LeaderRoute: TypeAlias = LocalRoute | RelayedRoute
+type LeaderRoute = LocalRoute | RelayedRoute
 """The path from a host to the leader. Replies return through a `HostSender`."""
 
 
@@ -280,7 +279,7 @@ class HostStream:
                 route.close()
             if status.code != REROUTE:
                 with suppress(TimeoutError):  # deliver the leader's final messages
-                    async with TimeLimit(1):
+                    async with asyncio.timeout(1):
                         await self._outbox.flush()
                 return status
             log.debug("the route to the leader ended", reason=status.text)

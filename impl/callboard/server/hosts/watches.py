@@ -13,7 +13,6 @@ from callboard.core.state.slot_records import HostNamespace
 from callboard.core.state.table_view import build_view
 from callboard.protos import convert
 from callboard.protos.generated import host_pb2
-from callboard.util.futures import TimeLimit
 
 
 @define(eq=False)
@@ -102,7 +101,7 @@ class Watch:
     async def wait(self, timeout_s: float) -> None:
         """Wait up to `timeout_s` for a possible change since the last `changes` call."""
         try:
-            async with TimeLimit(timeout_s):
+            async with asyncio.timeout(timeout_s):
                 await self._next.wait()
         except TimeoutError:
             pass

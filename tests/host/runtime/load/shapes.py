@@ -8,13 +8,12 @@ import random
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import aclosing
 from functools import partial
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar
 
 from callboard.host import Actor, CallError, Commit, MemoryStore, method, persistent
 from callboard.testing import ActorTestCluster
 from callboard.testing.virtual_time import compute
 
-ActorT = TypeVar("ActorT", bound=Actor)
 MakeCall = Callable[[], Awaitable[object]]
 
 
@@ -141,7 +140,7 @@ class Load:
         self.errors: list[CallError] = []
         self._numbers = itertools.count()
 
-    def actor(self, kind: type[ActorT], prefix: str = "", timeout_ms: int = 10_000) -> ActorT:
+    def actor[ActorT: Actor](self, kind: type[ActorT], prefix: str = "", timeout_ms: int = 10_000) -> ActorT:
         return self.cluster.client.actor(kind, f"{prefix} {next(self._numbers)}", timeout_ms=timeout_ms)
 
     async def work(self, wait_ms: int, cpu_ms: int) -> None:

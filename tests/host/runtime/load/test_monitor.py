@@ -137,14 +137,9 @@ async def test_turns_work_with_wrapping_task_factory() -> None:
         asyncio.get_running_loop().set_task_factory(None)
 
 
-async def test_eager_task_factory_is_visible_inside_a_turn(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_eager_task_factory_is_visible_inside_a_turn() -> None:
     """`get_task_factory()` must return the eager factory in a turn, because anyio's task groups need to detect it."""
-
-    def create_task(loop: asyncio.AbstractEventLoop, work: Any, **options: Any) -> asyncio.Task[Any]:
-        return asyncio.Task(work, loop=loop, **options)
-
-    eager = getattr(asyncio, "eager_task_factory", create_task)  # Python 3.11 has none
-    monkeypatch.setattr(asyncio, "eager_task_factory", eager, raising=False)
+    eager = asyncio.eager_task_factory
 
     class Observer(Actor):
         @method

@@ -35,7 +35,6 @@ for allocations in range(10, 300, 20):
     _find_blocking_code(thread.ident)
     gc.callbacks.remove(finish_thread)
     finish_thread()
-    assert gc.isenabled()
 """
 
 

@@ -54,7 +54,7 @@ class Table(Actor):
         raise ValueError(seat.visits)
 
     @method
-    async def stream(self) -> AsyncGenerator[Seat, None]:
+    async def stream(self) -> AsyncGenerator[Seat]:
         for seat in self.seats:
             yield seat
             await asyncio.sleep(1)
@@ -71,7 +71,7 @@ class Table(Actor):
         self.context.start_task(self.visit_after_changes())
 
     @method(interleave=True)
-    async def sit(self, leaves_by: str) -> AsyncGenerator[int, None]:
+    async def sit(self, leaves_by: str) -> AsyncGenerator[int]:
         seat = self.seats[0]
         try:
             while True:

@@ -58,7 +58,7 @@ class Shop(Actor):
         self.task = asyncio.create_task(ship(self.order))
 
     @method
-    async def ship_each(self) -> AsyncGenerator[int, None]:
+    async def ship_each(self) -> AsyncGenerator[int]:
         self.index["main"].shipped += 1
         yield self.index["main"].shipped
 
@@ -72,7 +72,7 @@ class Shop(Actor):
         return self.index["main"]
 
     @method(interleave=True)
-    async def stall(self) -> AsyncGenerator[Order, None]:
+    async def stall(self) -> AsyncGenerator[Order]:
         yield self.order
         await asyncio.sleep(60)
 
@@ -186,13 +186,13 @@ class StreamingShop(IndexedShop):
     batch_turns = True
 
     @method(interleave=True)
-    async def ship_after_first(self) -> AsyncGenerator[None, None]:
+    async def ship_after_first(self) -> AsyncGenerator[None]:
         yield
         await ship(self.index["main"])
         yield
 
     @method(interleave=True)
-    async def tick(self) -> AsyncGenerator[int, None]:
+    async def tick(self) -> AsyncGenerator[int]:
         for _ in range(4):
             yield self.order.notes
             await asyncio.sleep(1)
@@ -234,7 +234,7 @@ async def test_subscription_fails_if_it_writes_through_an_index_after_its_first_
 async def test_subscriptions_beside_an_index_share_encodings_and_are_not_blamed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    async def collect(stream: AsyncGenerator[int, None]) -> list[int]:
+    async def collect(stream: AsyncGenerator[int]) -> list[int]:
         return [each async for each in stream]
 
     pack, packed = Persistent.pack, []

@@ -91,18 +91,18 @@ class Bank(Actor):
         await self.run_script()
 
     @method(interleave=True)
-    async def follow(self) -> AsyncGenerator[int, None]:
+    async def follow(self) -> AsyncGenerator[int]:
         while True:
             yield self.accounts.savings
             await self.context.wait_for_change()
 
     @method(interleave=True)
-    async def stream(self) -> AsyncGenerator[None, None]:
+    async def stream(self) -> AsyncGenerator[None]:
         await self.run_script()
         yield
 
 
-async def first(stream: AsyncGenerator[Any, None]) -> Any:
+async def first(stream: AsyncGenerator[Any]) -> Any:
     async with aclosing(stream):
         return await anext(stream)
 
@@ -513,7 +513,7 @@ async def test_readers_that_no_longer_use_the_state_encode_nothing(monkeypatch: 
                 await asyncio.sleep(1)
 
         @method(interleave=True)
-        async def ticks(self) -> AsyncGenerator[int, None]:
+        async def ticks(self) -> AsyncGenerator[int]:
             for number in range(self.accounts.checking):
                 yield number
                 await asyncio.sleep(1)

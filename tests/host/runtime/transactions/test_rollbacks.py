@@ -90,7 +90,7 @@ class Stock(Actor):
             raise ValueError(fresh) from error
 
     @method
-    async def add_each(self) -> AsyncGenerator[Article, None]:
+    async def add_each(self) -> AsyncGenerator[Article]:
         for article in self.shelf.articles:
             article.count += 1
             await self.context.send(Stock, "other").receive()

@@ -57,7 +57,7 @@ class Counter(Actor):
         await self.wait("change")
 
     @method(interleave=True)
-    async def follow(self, how: str) -> AsyncGenerator[int, None]:
+    async def follow(self, how: str) -> AsyncGenerator[int]:
         while True:
             yield self.count
             await self.wait(how)
@@ -82,7 +82,7 @@ class Counter(Actor):
         return self.seen
 
 
-async def collect(results: AsyncGenerator[int, None], seen: list[int]) -> None:
+async def collect(results: AsyncGenerator[int], seen: list[int]) -> None:
     async with aclosing(results):
         async for each in results:
             seen.append(each)  # noqa: PERF401

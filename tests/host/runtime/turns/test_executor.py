@@ -44,7 +44,7 @@ async def test_oversized_call_chains_and_ids_are_rejected() -> None:
 
 
 async def test_eager_task_factory_does_not_start_turn_synchronously() -> None:
-    # Python 3.11 has no eager tasks, so the factory imitates one by running the coroutine's first step.
+    # The factory runs the coroutine's first step, as an eager task does, and looks at the turn afterwards.
     began: list[bool] = []
 
     def factory(loop: asyncio.AbstractEventLoop, steps: Any, **options: Any) -> asyncio.Task[Any]:

@@ -78,7 +78,7 @@ class Shop(Actor):
         await self.context.send(Shop, "a").run(steps)
 
     @method(interleave=True)
-    async def follow(self, wait_s: float, *, reads_entries: bool = False) -> AsyncGenerator[int, None]:
+    async def follow(self, wait_s: float, *, reads_entries: bool = False) -> AsyncGenerator[int]:
         yield 0
         while True:
             await self.changed.wait()
@@ -94,7 +94,7 @@ def make_cluster() -> tuple[ActorTestCluster, FaultyLink]:
     return ActorTestCluster([Shop], store=cast("StateStore", link)), link
 
 
-async def collect(results: AsyncGenerator[int, None], seen: list[int | type]) -> None:
+async def collect(results: AsyncGenerator[int], seen: list[int | type]) -> None:
     try:
         async with aclosing(results):
             async for each in results:

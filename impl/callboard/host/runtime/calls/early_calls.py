@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 
 from callboard.host.common.errors import BusyError
-from callboard.util.futures import TimeLimit
 from callboard.util.permits import Permits
 
 
@@ -25,7 +24,7 @@ class EarlyCalls:
         waiting[changed] = None
         self.permits.take()
         try:
-            async with TimeLimit(timeout_ms / 1000):
+            async with asyncio.timeout(timeout_ms / 1000):
                 await changed
         except TimeoutError:
             pass

@@ -12,7 +12,6 @@ from callboard.host.common.errors import StoreError, StoreUnavailableError
 from callboard.host.common.logs import get_logger
 from callboard.host.stores.base import ActorKey
 from callboard.host.stores.checks import check_key
-from callboard.util.futures import TimeLimit
 
 log = get_logger(__name__)
 
@@ -45,7 +44,7 @@ class KeyList:
     async def refresh(self) -> bool:
         """Run the query, and return whether it succeeded."""
         try:
-            async with TimeLimit(QUERY_TIMEOUT_MS / 1000):
+            async with asyncio.timeout(QUERY_TIMEOUT_MS / 1000):
                 result = self._source() if callable(self._source) else self._source
                 listed = collect_keys(await result if inspect.isawaitable(result) else result)
         except (Exception, asyncio.CancelledError) as error:  # the query may await a task that was cancelled

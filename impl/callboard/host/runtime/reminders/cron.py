@@ -34,7 +34,7 @@ def compute_next_time_ms(schedule: str, after_ms: int) -> int:
     cron, _, zone = schedule.rpartition(" ")
     try:
         after = datetime.fromtimestamp(after_ms / 1000, UTC).astimezone(ZoneInfo(zone))
-    except (ZoneInfoNotFoundError, ValueError, OSError):
+    except ZoneInfoNotFoundError, ValueError, OSError:
         text = f"schedule {schedule!r}: {zone!r} is not a time zone; use five fields and a zone, as in '0 9 1 * * UTC'"
         raise ValueError(text) from None
     if len(cron.split()) != FIELDS:  # CronSim would also accept a leading seconds field
