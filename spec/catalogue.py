@@ -1,7 +1,5 @@
 """Print the table of properties and their checks, from spec/properties.toml."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from collections.abc import Iterable

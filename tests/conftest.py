@@ -1,7 +1,5 @@
 """Shared hooks and fixtures. HYPOTHESIS_PROFILE=nightly generates 100 times as many examples."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import inspect

@@ -3,8 +3,6 @@
 Four busy actors begin on the same host. Calls arrive at random times, in an open loop, and each computes for 4 ms.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import sys

@@ -4,8 +4,6 @@ Runs the real hosts and placement service on virtual time, so the counts are the
 balancer's moves after the deploy.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable

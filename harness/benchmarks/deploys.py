@@ -4,8 +4,6 @@ Runs three replicas and three hosts under continuous calls. New hosts replace th
 replica is restarted.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

@@ -3,8 +3,6 @@
 Each replica is a process that runs only the engine. The leader proposes commands and logs the timings.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

@@ -9,7 +9,6 @@ frozen one resets no connection, like a machine without power, and resumes short
 """
 
 # ruff: noqa: SLF001 - the model charges for the simulator's private steps
-from __future__ import annotations
 
 import asyncio
 import logging

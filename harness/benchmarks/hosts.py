@@ -11,8 +11,6 @@ Then a follower, the other follower and the leader are killed, 20 s apart. Each 
 shortest time that any lease had left; with less than 2 s, a host admits no calls.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import itertools

@@ -12,8 +12,6 @@ every subscriber is back, and every new write succeeds within a second.
 After a crash, the outage includes the database's own recovery.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import math

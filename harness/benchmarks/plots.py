@@ -1,7 +1,5 @@
 """Colors and output directory of the benchmarks' plots."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -8,8 +8,6 @@ Dapr 1.18.3 serves health checks on all interfaces, ignoring --healthz-listen-ad
 127.0.0.1.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Iterator

@@ -7,8 +7,6 @@ types were added one by one, so each has its own.
 Times are median CPU times. The slot count is 32 per host, rounded up to a power of two, and at least the default.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from random import Random

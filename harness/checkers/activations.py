@@ -4,8 +4,6 @@ Actors record two readings of the shared clock inside each turn. Overlapping int
 overlapped.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Checks `CallsApplyOnce` and `AnswersAreTrue`: compares each answer of `harness.cluster.appends` with the store."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 

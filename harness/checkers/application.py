@@ -1,7 +1,5 @@
 """The verdict on a user's application, whose `Workload` has checked its own invariant."""
 
-from __future__ import annotations
-
 from harness.checkers.history import History
 from harness.checkers.verdict import CheckResult, Verdict, pass_if_exercised
 

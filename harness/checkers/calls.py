@@ -1,7 +1,5 @@
 """Runs the checkers that live and simulated runs share."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from harness.checkers import activations, effects, linearizability, models

@@ -4,8 +4,6 @@ A checker runs after the faults, on a `History`: the operations of all callers, 
 wrote meanwhile.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Mapping, Sequence

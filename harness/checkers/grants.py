@@ -3,8 +3,6 @@
 A process pause cannot cause a false positive in either checker, whenever it occurs.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from itertools import chain
 

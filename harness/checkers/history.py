@@ -5,8 +5,6 @@ After `info` the client continues under a new process number, so each process ha
 nanoseconds on a monotonic clock shared by all processes.
 """
 
-from __future__ import annotations
-
 import hashlib
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping

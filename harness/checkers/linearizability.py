@@ -8,8 +8,6 @@ Porcupine checks the raw history independently, so that it shares no mistake in 
 serves the simulator, and machines without Go.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping, Sequence
 

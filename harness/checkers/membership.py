@@ -1,7 +1,5 @@
 """Checks that membership is CP: `LinearizableMembership`, and that a minority acknowledges nothing."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from attrs import evolve

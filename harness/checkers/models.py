@@ -1,7 +1,5 @@
 """Sequential specifications of one object each, for the linearizability checkers."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from typing import Protocol, cast, override
 

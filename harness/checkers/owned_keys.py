@@ -1,7 +1,5 @@
 """Checkers of the live ownership workload: `SingleActivation` and `EventuallyServed` for `owned` functions."""
 
-from __future__ import annotations
-
 from harness.checkers.history import History, Note
 from harness.checkers.verdict import CheckResult, Verdict, pass_if_exercised
 

@@ -1,7 +1,5 @@
 """Checks `Convergence` and `OwnerAgreement` after the heal, and measures duplicate owners."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import pairwise, takewhile

@@ -1,7 +1,5 @@
 """Checkers of replicas and of all processes: `ReplicaAgreement`, process exits and logs."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """Checks `EventuallyServed`: recovery after the heal, and failovers while a fault lasts."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Checks barrier rounds by observing the messages between the leader and sidecars."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from attrs import define, field

@@ -1,7 +1,5 @@
 """Checks `TableMonotonic`, `TableAgreement` and `BarrierOrder`."""
 
-from __future__ import annotations
-
 from harness.checkers.history import History
 from harness.checkers.verdict import CheckResult, Verdict, pass_if_exercised
 

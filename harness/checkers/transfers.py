@@ -1,7 +1,5 @@
 """Checks `MessagesApplyOnce`, `MessagesArrive` and `EntriesFollowState` on the books of `harness.cluster.transfers`."""
 
-from __future__ import annotations
-
 from itertools import product, zip_longest
 from typing import Any
 

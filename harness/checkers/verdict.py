@@ -1,7 +1,5 @@
 """The verdicts of checkers."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from enum import StrEnum
 

@@ -1,7 +1,5 @@
 """The exception that checkers of simulations and model networks raise."""
 
-from __future__ import annotations
-
 
 class PropertyViolation(AssertionError):
     """The property `name` was violated."""

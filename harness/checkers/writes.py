@@ -4,8 +4,6 @@ It needs only what callers see, so it also works where the hosts cannot be instr
 starts at zero, and has one caller, which makes one call at a time. A call adds one and returns the new count.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from enum import StrEnum

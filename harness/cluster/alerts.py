@@ -1,7 +1,5 @@
 """Scrapes metrics like Prometheus, and evaluates the alert rules in impl/deploy on them with promtool."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

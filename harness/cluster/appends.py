@@ -3,8 +3,6 @@
 Callers crash, and send duplicates early and late, while others read and subscribe.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing, suppress

@@ -1,7 +1,5 @@
 """A certificate authority for tests."""
 
-from __future__ import annotations
-
 import datetime as dt
 import ipaddress
 import ssl

@@ -3,8 +3,6 @@
 Administration uses etcd's JSON gateway, so it does not depend on the client under test.
 """
 
-from __future__ import annotations
-
 import json
 import socket
 import ssl

@@ -1,7 +1,5 @@
 """Runs actor hosts as processes and reads their traces."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

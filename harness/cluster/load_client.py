@@ -7,8 +7,6 @@ each real host does.
 It ignores the replica's flow-control windows: hosts write little, and replicas read it promptly.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Iterator

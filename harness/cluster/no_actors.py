@@ -1,7 +1,5 @@
 """A runtime for hosts that join the cluster but run no actors."""
 
-from __future__ import annotations
-
 from callboard.core.hosts.connection import ConnectionEffect
 from callboard.core.hosts.host_events import Drained, StopAdmitting
 from callboard.host.driver import HostRunner

@@ -3,8 +3,6 @@
 PostgreSQL cannot run as root, so root starts it as an unprivileged user in a separate directory.
 """
 
-from __future__ import annotations
-
 import os
 import pwd
 import shutil

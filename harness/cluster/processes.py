@@ -1,7 +1,5 @@
 """Starts, monitors and stops processes: arbitrary programs, single replicas and whole clusters."""
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import os

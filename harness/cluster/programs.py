@@ -1,7 +1,5 @@
 """Finds programs that pip does not install."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from pathlib import Path

@@ -3,8 +3,6 @@
 The limiter is a process of its own, so that a busy benchmark cannot delay it.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

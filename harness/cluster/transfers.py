@@ -4,8 +4,6 @@ The accounts keep no receipts, so a repeated message creates money. Their lists 
 So does their statement, which has the latest transfers both as entries and in the state.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

@@ -7,8 +7,6 @@
 These rules assume that the server persists its versions. They are stricter than daprd's own checks.
 """
 
-from __future__ import annotations
-
 from attrs import define
 
 from harness.dapr.events import SidecarSpec

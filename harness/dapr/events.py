@@ -4,8 +4,6 @@ Each sidecar numbers its stream attempts from 1. Events from earlier attempts ar
 orders from an abandoned stream.
 """
 
-from __future__ import annotations
-
 from attrs import frozen
 
 from harness.dapr.tables import Order

@@ -3,8 +3,6 @@
 They send the same reports and acknowledgements as daprd 1.18. Unlike `Sidecar`, they do not validate orders.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

@@ -5,8 +5,6 @@ and an unlock that arrives after the fail-safe has fired leaves the counters per
 sidecar reconnects while locked, and starts a fail-safe timer for every lock.
 """
 
-from __future__ import annotations
-
 from random import Random
 from typing import override
 

@@ -1,7 +1,5 @@
 """Simulates daprd 1.18, which reports once and then acknowledges each order by operation and version."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import override
 

@@ -1,7 +1,5 @@
 """Runs Dapr's own placement binary behind the interface of `Cluster`."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 

@@ -4,8 +4,6 @@
 generator. Version-specific behavior is in `modern` (1.18) and `heartbeat` (1.16).
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from enum import StrEnum
 from random import Random

@@ -1,7 +1,5 @@
 """The I/O layer of a simulated sidecar: feeds stream and timer events to its state machine."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from functools import lru_cache

@@ -4,8 +4,6 @@ Written from the protocol alone, independently of callboard's code. Parsing is c
 bytes share one `Tables` object.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from functools import cached_property, lru_cache
 from hashlib import blake2b

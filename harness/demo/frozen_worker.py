@@ -3,8 +3,6 @@
 Two real workers run an application from spec/guide/first-steps.md, built on either a Redis lock or actors.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from contextlib import AsyncExitStack

@@ -3,8 +3,6 @@
 The demo, the rehearsal and the deploy benchmark share it. It measures the pauses, and checks the writes and turns.
 """
 
-from __future__ import annotations
-
 import asyncio
 import tempfile
 import time

@@ -7,8 +7,6 @@ and resumed. Finally the leader is killed, followed by a host that `callboard ru
 Exits with 0 only if every guarantee held.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

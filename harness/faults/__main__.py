@@ -5,8 +5,6 @@
 To start a new run, use `make faults`.
 """
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

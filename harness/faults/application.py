@@ -1,7 +1,5 @@
 """Adds a user's application to a run. Its code runs only in the processes of `application_program`."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -6,8 +6,6 @@ ROLE is `load` (only check the definition), `host` (with the options of `workloa
 SIGTERM, then check the invariant and trace the result). DIRECTORY becomes the working directory.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

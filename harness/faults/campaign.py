@@ -1,7 +1,5 @@
 """Campaigns: all live runs of one pytest session, with a shared directory and summary."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import re

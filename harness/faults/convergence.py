@@ -1,7 +1,5 @@
 """Waits after the heal until every process holds the newest table and every owned key runs, and records both."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Any

@@ -1,7 +1,5 @@
 """Generates the schedule of a seed from the declarations of the nemeses."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import count
 from random import Random

@@ -5,8 +5,6 @@
 PROGRAM is `replica` (with the arguments of `callboard`) or `host` (with those of harness.faults.workload_host).
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from contextlib import nullcontext

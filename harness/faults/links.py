@@ -4,8 +4,6 @@ Toxiproxy works on TCP streams, so it cannot drop single packets or connection a
 black hole connects and receives nothing. If the server is down, that connection is closed even in a black hole.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

@@ -4,8 +4,6 @@ Its clients dial replicas directly, so they reach both sides of every partition.
 namespace of their own. They never renew, so the leader evicts each member that does not leave in time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping

@@ -1,7 +1,5 @@
 """Records tables, replica states, host traces, logs and process exits in the history."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

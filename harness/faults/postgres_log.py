@@ -1,7 +1,5 @@
 """PostgreSQL's own log of the accesses that it accepted, written by a trigger in the transaction of each."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -3,8 +3,6 @@
 Every session of the project loads it, so it imports the suite only after a live run.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

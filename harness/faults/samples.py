@@ -1,7 +1,5 @@
 """Samples of what a process believes about placement: its table version, and the owners of some fixed actor ids."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from hashlib import blake2b
 from typing import Any

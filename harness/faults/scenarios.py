@@ -11,8 +11,6 @@ checkers then judge the history. `make faults ONLY=NAME` runs one scenario.
 A known availability defect excuses only the `failover` verdict. pytest's `xfail` would also hide violations of safety.
 """
 
-from __future__ import annotations
-
 from attrs import evolve
 
 from callboard.core.state.slot_records import HandoffSettings

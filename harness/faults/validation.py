@@ -1,7 +1,5 @@
 """Rejects a schedule that would not test what it says, before any process starts."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from difflib import get_close_matches
 

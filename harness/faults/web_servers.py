@@ -1,7 +1,5 @@
 """A real web server in place of a host process. Each of its workers has a host (harness/faults/web_worker.py)."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import sys

@@ -1,7 +1,5 @@
 """The ASGI application in each `WebServer` worker: runs a workload host and calls actors through its client."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

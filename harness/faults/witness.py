@@ -6,8 +6,6 @@ file, so that `nemesis.disk` can truncate the rest. The same file holds a minimu
 disk.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import stat

@@ -3,8 +3,6 @@
 It runs no actors. It traces the orders that it receives and the actor ids that it would serve (see NOTES.md).
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

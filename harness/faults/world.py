@@ -1,7 +1,5 @@
 """The running cluster that nemeses act on."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import signal

@@ -1,7 +1,5 @@
 """The command line of the conformance suite."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import sys

@@ -4,8 +4,6 @@ Real leaders rarely produce the decisive timing. A case reports a violation only
 time bounds prove it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 from contextlib import suppress

@@ -4,8 +4,6 @@ All times are one-sided bounds on the runner's clock. A renewal was sent *before
 its call was sent. A delay in either process only widens these bounds, so it cannot make a correct host look unsafe.
 """
 
-from __future__ import annotations
-
 from math import inf
 from time import monotonic
 

@@ -1,7 +1,5 @@
 """Runs one case against a new process of the program, and plays its callers."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

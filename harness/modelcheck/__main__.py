@@ -1,7 +1,5 @@
 """The command-line entry point."""
 
-from __future__ import annotations
-
 import signal
 
 from harness.modelcheck.cli import main

@@ -3,8 +3,6 @@
 Run `python -m harness.modelcheck.archive`.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from harness.modelcheck.tlc import Job, archive_classes

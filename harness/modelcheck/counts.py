@@ -1,7 +1,5 @@
 """Writes measured state counts to the manifests, for `--update-counts`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path

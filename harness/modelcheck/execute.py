@@ -1,7 +1,5 @@
 """Runs tasks concurrently, with one TLC process per core, and caches the results."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Renders a counterexample as a table of actions and the state changes that they cause."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 import attrs

@@ -1,7 +1,5 @@
 """Reads the state graph of a small model from TLC's `-dump dot,actionlabels` output."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Sequence
 from functools import cached_property

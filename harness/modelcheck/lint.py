@@ -24,8 +24,6 @@ The check starts at each definition whose name ends in Next. Extended modules ar
   No other actor may mention the environment's.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Hashable, Iterable, Iterator, Mapping

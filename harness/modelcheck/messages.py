@@ -1,7 +1,5 @@
 """Parses the numbered messages that TLC prints with `-tool`."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Reads and edits the source of TLA+ modules."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Turns manifests into TLC tasks: configs, liveness models without fairness, and mutants."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Callable, Sequence
 from fnmatch import fnmatchcase

@@ -1,7 +1,5 @@
 """Formats model checking results as a table or as JSON."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Reads the variables and definitions of TLA+ modules, and the annotations in their comments."""
 
-from __future__ import annotations
-
 import io
 import re
 from collections.abc import Hashable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """Runs TLC and its parser in temporary directories."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """Locates Java and TLC."""
 
-from __future__ import annotations
-
 import hashlib
 import importlib
 import importlib.util

@@ -1,7 +1,5 @@
 """Uses TLC to check that recorded traces are behaviors of a specification, many traces per TLC run."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any

@@ -3,8 +3,6 @@
 Sets become frozensets. Tuples, sequences and functions over 1..n become tuples.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 from typing import Any

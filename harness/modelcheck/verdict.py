@@ -1,7 +1,5 @@
 """Compares TLC results with the manifest's expectations."""
 
-from __future__ import annotations
-
 import attrs
 
 from harness.modelcheck.cfgfile import Cfg

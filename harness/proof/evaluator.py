@@ -5,8 +5,6 @@ only partially defined, such as a function application outside its domain. For t
 condition (a "demand") that the proof must discharge.
 """
 
-from __future__ import annotations
-
 import operator
 import re
 from bisect import bisect_right

@@ -1,7 +1,5 @@
 """Generates proof obligations and discharges them with z3."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path

@@ -3,8 +3,6 @@
 A shape is a factory that creates an unconstrained symbolic value from a name and the arguments that it depends on.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import z3

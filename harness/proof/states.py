@@ -1,7 +1,5 @@
 """Converts between TLC's values and the evaluator's, so that tests can compare the two on the same module."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import tla

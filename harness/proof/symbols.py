@@ -7,8 +7,6 @@ Operations raise `UnsupportedExpression` where TLC would report a type error. z3
 between Booleans and numbers.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager

@@ -3,8 +3,6 @@
 Each theory lists a module's lemmas, constants and variable shapes. tla/Proofs.md explains the proofs.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import time

@@ -31,8 +31,6 @@ Bugs are monkeypatches, so callboard needs no hooks for them. `python -m tests.s
 `python -m harness.simulation --bug NAME` simulates one, and `pytest -m control` injects some into real processes.
 """
 
-from __future__ import annotations
-
 from harness.seeded_bugs import (
     actors,
     balancing,

@@ -1,7 +1,5 @@
 """Bugs of slot swaps and of the balancer."""
 
-from __future__ import annotations
-
 import pytest
 from attrs import evolve
 

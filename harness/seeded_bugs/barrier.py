@@ -1,7 +1,5 @@
 """Seeded bugs in barrier rounds."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Mapping
 from typing import override

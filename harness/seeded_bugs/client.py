@@ -1,7 +1,5 @@
 """Seeded bugs in clients and routers."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

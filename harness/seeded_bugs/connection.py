@@ -1,7 +1,5 @@
 """Seeded bugs in replica failover, deregistration and failure detection."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Bugs of automatic drains."""
 
-from __future__ import annotations
-
 import pytest
 
 from callboard.core.hosts import auto_drain

@@ -1,7 +1,5 @@
 """Bugs of the embedded Raft engine. V1 to D4 are those of its library (pysyncobj_engine/DEFECTS.md)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Bugs of the etcd engine."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

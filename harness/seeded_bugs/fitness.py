@@ -1,7 +1,5 @@
 """Bugs in deciding that a leader is unfit, and in replacing it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

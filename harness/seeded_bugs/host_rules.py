@@ -1,7 +1,5 @@
 """Seeded bugs for the host conformance suite: mistakes that the author of another host could make."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

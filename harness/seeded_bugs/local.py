@@ -1,7 +1,5 @@
 """Bugs in the handling of a process's disk and log, and of a cluster's lifetime."""
 
-from __future__ import annotations
-
 import pytest
 from attrs import evolve
 

@@ -1,7 +1,5 @@
 """Seeded bugs in the replicated state: sessions, members, versions, epochs and snapshots."""
 
-from __future__ import annotations
-
 import sys
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Bugs of `owned` functions. The simulator and the live suite each catch both."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Seeded bugs in the receipts of idempotent calls."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Seeded bugs in the replica's I/O layer, such as watches and admin requests."""
 
-from __future__ import annotations
-
 import asyncio
 from copy import copy
 from typing import Any

@@ -1,7 +1,5 @@
 """Seeded bugs in replicated slot state: owners, versions, fencing tokens and pending releases."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from itertools import count
 from typing import Any

@@ -1,7 +1,5 @@
 """Seeded bugs in table distribution: deltas, snapshots and digests."""
 
-from __future__ import annotations
-
 import pytest
 from attrs import evolve
 

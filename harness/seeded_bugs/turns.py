@@ -1,7 +1,5 @@
 """Seeded bugs in the rule of turns: one writer, its readers, and commits that fail."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

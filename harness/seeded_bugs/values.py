@@ -1,7 +1,5 @@
 """Bugs of how state, arguments and results are encoded."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 import pytest

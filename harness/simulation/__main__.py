@@ -6,8 +6,6 @@ Replicas share an in-memory log for speed. With --embedded they run the real Raf
 Exits with 1 if a property is violated.
 """
 
-from __future__ import annotations
-
 import sys
 from contextlib import nullcontext
 from typing import Any

@@ -1,7 +1,5 @@
 """Runs many seeds and aggregates the results."""
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 from collections import Counter

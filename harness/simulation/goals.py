@@ -1,7 +1,5 @@
 """Coverage goals: rare situations that a campaign must reach."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 
 from callboard.testing.shared_log import CoverageGoal

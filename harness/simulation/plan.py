@@ -1,7 +1,5 @@
 """Simulation plans, generated from a seed by `draw` and minimized by `shrink`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from enum import StrEnum
 from random import Random

@@ -1,7 +1,5 @@
 """Executes a simulation plan and checks the recorded history."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import time

@@ -1,7 +1,5 @@
 """Minimizes a failing plan while preserving the violated property."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 from attrs import evolve

@@ -4,8 +4,6 @@ The replicas share one CPU, on which every event loop callback takes time. It sl
 neighbor. Replicas use the embedded engine, so a slow leader triggers elections.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from random import Random

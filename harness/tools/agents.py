@@ -3,8 +3,6 @@
 `python -m harness.tools.agents AGENT MODULE [ARGUMENT]...` runs a module under `opentelemetry` or `sentry`.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import os

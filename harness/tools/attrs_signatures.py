@@ -1,7 +1,5 @@
 """A Griffe extension for the API reference, which spec/guide.yml loads."""
 
-from __future__ import annotations
-
 from enum import Enum
 from typing import Any
 
@@ -9,7 +7,7 @@ import attrs
 import griffe
 
 from callboard import host, testing
-from harness.tools.public_api import list_public_parameters
+from harness.tools.public_api import format_annotation, list_public_parameters
 
 
 def _format_default(default: Any) -> str | None:
@@ -26,7 +24,10 @@ def _build_parameters(public: type[attrs.AttrsInstance]) -> griffe.Parameters:
     kinds = {False: griffe.ParameterKind.positional_or_keyword, True: griffe.ParameterKind.keyword_only}
     parameters = [
         griffe.Parameter(
-            each.alias, annotation=each.type, kind=kinds[bool(each.kw_only)], default=_format_default(each.default)
+            each.alias,
+            annotation=format_annotation(each.type),
+            kind=kinds[bool(each.kw_only)],
+            default=_format_default(each.default),
         )
         for each in attrs.fields(public)
         if each.init

@@ -1,7 +1,5 @@
 """Generates the guide's command reference from the commands' own help."""
 
-from __future__ import annotations
-
 import html
 import inspect
 import re

@@ -7,8 +7,6 @@ path, such as CALLBOARD_ETCD_3_5=/opt/etcd/etcd.
 Exits with 1 if a test fails, and with 77 if the variant could not be installed.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

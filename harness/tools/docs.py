@@ -4,8 +4,6 @@ The pages are the Markdown files in spec/guide, in the order that index.md lists
 adding a page needs no other change.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Formats terminal and Markdown tables, and updates generated sections of documents."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Fail if a module imports a test module. import-linter cannot express this, because it matches only whole names."""
 
-from __future__ import annotations
-
 import ast
 import sys
 from collections.abc import Iterator

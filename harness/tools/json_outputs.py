@@ -1,7 +1,5 @@
 """Runs every command that has `-o json` against a real replica and host, and describes the fields that it prints."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shlex

@@ -4,8 +4,6 @@ MODULE is a dotted name or a path, such as core.dapr.ring. TESTS are files or di
 directory of the module's layer, such as tests/core, without its slow tests.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

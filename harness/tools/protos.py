@@ -5,8 +5,6 @@ Usage:
     python -m harness.tools.protos --check    list stale files, and exit with 1 if there are any
 """
 
-from __future__ import annotations
-
 import os
 import re
 import sys

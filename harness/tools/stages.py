@@ -1,7 +1,5 @@
 """Run the stages of one or more tiers concurrently, and print a summary. Exits with 1 if a stage fails."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -4,8 +4,6 @@ PARTS selects some of them; `list` prints their names and durations.
 A failure does not stop the remaining parts, but makes the exit code 1.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import subprocess

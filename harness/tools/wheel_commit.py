@@ -1,7 +1,5 @@
 """A hatchling build hook that records the git commit for `callboard.version`."""
 
-from __future__ import annotations
-
 import subprocess
 import tempfile
 from pathlib import Path

@@ -3,8 +3,6 @@
 README.md explains why the projection is sound.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from attrs import Factory, define

@@ -4,8 +4,6 @@ They run in the leader's process and use its proposer. They retry commands whose
 still commit, and occasionally use a stale epoch.
 """
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 

@@ -4,8 +4,6 @@ The specification numbers incarnations per host. Here, an incarnation starts whe
 why the projection is sound.
 """
 
-from __future__ import annotations
-
 from attrs import Factory, define
 
 from harness.modelcheck.traces import Trace

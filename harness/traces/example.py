@@ -3,8 +3,6 @@
 Records a run of three hosts and checks it against tla/Placement.tla. See spec/guide/model-checking.md.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

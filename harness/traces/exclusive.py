@@ -5,8 +5,6 @@ member per step, so a batch is split into single joins and removals. The slot's 
 the specification allows it. README.md explains why the projection is sound.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import Any

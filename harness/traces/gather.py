@@ -1,7 +1,5 @@
 """Gathers traces for each specification from runs of the simulator and of real processes."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial

@@ -4,8 +4,6 @@ This needs true time and every clock's reading, which only the simulator has. RE
 sound.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from attrs import Factory, define

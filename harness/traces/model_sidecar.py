@@ -3,8 +3,6 @@
 Dapr's sidecars are more lenient than the specification, so their traces would be rejected even with a correct leader.
 """
 
-from __future__ import annotations
-
 from callboard.core.state.tracing import Fields, TraceSink
 from harness.dapr.events import Effect, Event, OpenFailed, Report, Send, Started, StreamEnded, StreamOpened
 from harness.dapr.modern import ModernSidecar

@@ -4,8 +4,6 @@ A replica's steps after a term change are deferred until the term is durable. RE
 sound.
 """
 
-from __future__ import annotations
-
 from attrs import Factory, define
 
 from harness.modelcheck.traces import Trace

@@ -1,7 +1,5 @@
 """Small seeded simulator runs, with one scenario per trace specification."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -3,8 +3,6 @@
 True time advances in whole milliseconds and clock rates are whole percentages, so every clock reading is exact.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Coroutine

@@ -1,7 +1,5 @@
 """The trace specifications, with their constants and line encodings."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from itertools import accumulate, takewhile
 from pathlib import Path

@@ -5,8 +5,6 @@ A record is an event that a process or the harness wrote: a mapping with `at` (r
 callboard.core.state.tracing and README.md list the events.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 from pathlib import Path

@@ -3,8 +3,6 @@
 Prints how often each action occurred and, for a rejected trace, the first line that matches no step.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import sys

@@ -1,7 +1,5 @@
 """Projects the records of `turn_runs` to lines of TraceOverlappingTurns."""
 
-from __future__ import annotations
-
 from harness.modelcheck.traces import Line, Trace
 from harness.traces.tracelines import Record
 

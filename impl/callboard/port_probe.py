@@ -1,7 +1,5 @@
 """Reachability probe for a host's port, used by other hosts and the leader to confirm a fault."""
 
-from __future__ import annotations
-
 import asyncio
 
 from attrs import frozen

@@ -5,8 +5,6 @@ CLOCK_MONOTONIC timestamp, `at_ns`, so files from one machine can be merged in c
 killed process loses no events.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import time

@@ -1,7 +1,5 @@
 """The full version string, including the commit to distinguish builds of the same release."""
 
-from __future__ import annotations
-
 import subprocess
 from contextlib import suppress
 from pathlib import Path

@@ -15,8 +15,6 @@ Not modelled: interleaving methods, streamed results, load shedding, and slots t
 their actors (see spec.model.exclusive).
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 DONE, NOT_RUN, UNKNOWN = "done", "not run", "unknown"

@@ -1,7 +1,5 @@
 """What a swap of slots may change, and what balancing must achieve (tla/hosts/Balancing.tla)."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from fractions import Fraction

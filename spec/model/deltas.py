@@ -5,8 +5,6 @@ changed and removed facts, its start and end versions, and the digest of the res
 the empty version 0.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Which hosts may be drained automatically (tla/hosts/AutoDrain.tla)."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 
 Members = Mapping[str, Collection[str]]

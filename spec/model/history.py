@@ -3,8 +3,6 @@
 Each host has a machine of its own, so none replaces another.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 DAY_S = 24 * 3600

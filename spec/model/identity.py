@@ -3,8 +3,6 @@
 A host accepts calls only from callers that belong to its own cluster.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 

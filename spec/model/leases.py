@@ -9,8 +9,6 @@ Clock readings are truncated to milliseconds, which can shorten a measured inter
 host's lease but not for the leader's wait, so the wait includes an extra millisecond.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from fractions import Fraction
 from math import ceil

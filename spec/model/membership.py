@@ -8,8 +8,6 @@ replicas apply the same entries in the same order, so one object represents them
     ApplyOnce                retries have no further effect; see `once` and `apply_operator_request`
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace
 

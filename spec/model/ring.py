@@ -4,8 +4,6 @@ Each host has 100 virtual nodes on a ring of 2^64 positions, at the hashes of it
 actor belongs to the first virtual node at or after the hash of its id, wrapping around.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Collection
 

@@ -11,8 +11,6 @@ When the hosts change, three rules apply in order:
 Load is slots / weight, compared exactly. Ties go to the older incarnation.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from fractions import Fraction

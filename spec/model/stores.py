@@ -1,7 +1,5 @@
 """Model of state store ownership: a store serves only the cluster that claimed it last (StoreHasOneCluster)."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 

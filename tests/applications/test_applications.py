@@ -1,7 +1,5 @@
 """Tests that two applications' actors survive host failures."""
 
-from __future__ import annotations
-
 import asyncio
 
 import asyncpg

@@ -1,7 +1,5 @@
 """Tests `callboard actor` with real hosts, SQLite and PostgreSQL."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """Tests how commands retry requests and read streamed responses."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from unittest.mock import AsyncMock, Mock

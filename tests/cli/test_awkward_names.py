@@ -1,7 +1,5 @@
 """Sends generated, awkward names through every command: none may control the terminal or change a suggested command."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

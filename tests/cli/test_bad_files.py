@@ -1,7 +1,5 @@
 """Commands refuse huge, endless and crafted files in one line, under a cap on memory and CPU time."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Tests that every process accepts the output of `callboard certificates`."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shlex

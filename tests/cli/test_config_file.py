@@ -1,7 +1,5 @@
 """Tests config file parsing and validation for `callboard serve --config FILE`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests `callboard dev` and `callboard new` with real processes."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """Tests the format and the destinations of a replica's log."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import logging

@@ -1,7 +1,5 @@
 """Tests that names and addresses can be copied from `callboard members` in a terminal of 80 columns."""
 
-from __future__ import annotations
-
 import pytest
 from rich.console import Console
 

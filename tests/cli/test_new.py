@@ -1,7 +1,5 @@
 """Tests `callboard new`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from click.testing import CliRunner

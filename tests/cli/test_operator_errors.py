@@ -3,8 +3,6 @@
 Exit codes: 0 success, 1 rejected, 2 usage error, 3 unknown outcome.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

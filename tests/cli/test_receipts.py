@@ -1,7 +1,5 @@
 """Receipts in `callboard actor show`."""
 
-from __future__ import annotations
-
 import json
 import re
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Tests the commands that replace a lost disk, and that salvage the last replica's state."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from contextlib import AsyncExitStack

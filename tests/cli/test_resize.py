@@ -1,7 +1,5 @@
 """Tests how `callboard resize` identifies the two groups of replicas."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from unittest.mock import Mock

@@ -1,7 +1,5 @@
 """Tests the flags of `callboard serve`: Dapr-compatible defaults and one-line validation errors."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests signal handling and startup failures of real `callboard serve` processes."""
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Commands get the signals of a container's runtime and of a terminal."""
 
-from __future__ import annotations
-
 import os
 import pty
 import signal

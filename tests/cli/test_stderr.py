@@ -1,7 +1,5 @@
 """Tests real processes whose standard error is a blocked pipe."""
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import json

@@ -1,7 +1,5 @@
 """Tests the types of the commands' options."""
 
-from __future__ import annotations
-
 import click
 import pytest
 

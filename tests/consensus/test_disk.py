@@ -1,7 +1,5 @@
 """Tests file operations of `RealDisk`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from callboard.consensus.disk import RealDisk

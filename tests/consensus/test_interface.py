@@ -1,7 +1,5 @@
 """Tests the observers and settings that all engines share."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

@@ -1,7 +1,5 @@
 """Runs the conformance suite against the memory engine, and against broken engines that it must catch."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 

@@ -1,7 +1,5 @@
 """Tests that every command that a leader proposes fits into one log entry."""
 
-from __future__ import annotations
-
 from enum import Enum
 from types import UnionType
 from typing import Any, get_args, get_origin, get_type_hints

@@ -1,7 +1,5 @@
 """Tests the rules that decide whether a replica is fit to lead, without running a replica."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -3,8 +3,6 @@
 promtool evaluates the shipped rules. Where possible, the metrics come from real replicas and hosts on virtual time.
 """
 
-from __future__ import annotations
-
 import re
 from base64 import b64encode
 from collections.abc import AsyncIterator

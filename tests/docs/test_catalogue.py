@@ -1,7 +1,5 @@
 """Tests that the property catalogue is current, and names only checks that exist."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

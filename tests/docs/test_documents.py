@@ -1,7 +1,5 @@
 """Tests generated document sections, and that developer documents refer only to things that exist."""
 
-from __future__ import annotations
-
 import re
 from functools import cache
 from pathlib import Path

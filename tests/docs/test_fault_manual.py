@@ -1,7 +1,5 @@
 """The nemesis and the scenario in harness/faults/README.md work as printed."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

@@ -5,8 +5,6 @@ later ones. Functions `main` run against a real server until they wait for a sig
 `DATABASE_URL` names an empty PostgreSQL database for pages that use it. testing.md tests the service from web.md.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import re

@@ -1,7 +1,5 @@
 """Tests that callboard's own .proto files explain every field, since other implementations are written from them."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests the recipe for request ids, and the guide's advice on tasks, streams, compression and the order of a deploy."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import sys

@@ -1,14 +1,14 @@
 """Tests that the reference describes every public name and command, and that it renders as code."""
 
-from __future__ import annotations
-
 import html
 import inspect
 import re
 import sys
+from annotationlib import Format, get_annotations
 from collections.abc import Iterator
 from pathlib import Path
 from pkgutil import resolve_name
+from types import LazyImportType
 from typing import Any, ParamSpec, TypeAliasType, TypeVar, get_origin
 
 import click
@@ -19,7 +19,13 @@ import callboard.testing
 from callboard.host import Host, MemoryStore, Router, SyncRouter
 from harness.tools.cli_reference import format_commands, load_commands
 from harness.tools.docs import GUIDE, REPOSITORY, make
-from harness.tools.public_api import list_public_parameters, list_python_names, list_variables
+from harness.tools.public_api import (
+    format_annotation,
+    list_public_parameters,
+    list_python_names,
+    list_variables,
+    read_signature,
+)
 from tests.support.cart import Cart
 
 LINES = list(list_python_names())
@@ -50,16 +56,13 @@ def list_annotations(path: str) -> Iterator[tuple[Any, dict[str, Any]]]:
     holder = resolve_name(owner)
     described = getattr(holder, member, None)
     described = getattr(described, "fget", described)
-    if annotation := inspect.get_annotations(holder).get(member):
-        yield (
-            getattr(annotation, "__forward_arg__", annotation),
-            vars(sys.modules[getattr(holder, "__module__", owner)]),
-        )
+    if annotation := get_annotations(holder, format=Format.STRING).get(member):
+        yield (format_annotation(annotation), vars(sys.modules[getattr(holder, "__module__", owner)]))
     if inspect.isfunction(described) or (
         inspect.isclass(described) and any(line.startswith(f"{path}(") for line in LINES)
     ):
         annotations = [each.annotation for each in list_public_parameters(described)]
-        annotations.append(inspect.signature(described).return_annotation)
+        annotations.append(read_signature(described).return_annotation)
         variables = (*getattr(holder, "__type_params__", ()), *described.__type_params__)
         scope = vars(sys.modules[described.__module__]) | {each.__name__: each for each in variables}
         yield from ((each, scope) for each in annotations if isinstance(each, str))
@@ -69,9 +72,9 @@ def is_public_type(word: str, scope: dict[str, Any]) -> bool:
     """Return whether a word of an annotation names a public class, a type variable or something outside callboard."""
     if word in {*callboard.host.__all__, *callboard.testing.__all__, "None"}:
         return True
-    if word not in scope:  # imported only for type checkers
-        return word == "Collector"  # of prometheus_client
     value = scope[word]
+    if isinstance(value, LazyImportType):
+        value = value.resolve()
     is_alias = get_origin(value) is not None or isinstance(value, TypeAliasType)
     is_own = getattr(value, "__module__", "").startswith("callboard.") and not isinstance(value, TypeVar | ParamSpec)
     return not (is_alias or is_own)

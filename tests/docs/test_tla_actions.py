@@ -1,7 +1,5 @@
 """Checks the links between TLA+ actions (`@code`, `@check`) and Python functions (`@spec`)."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator, Mapping

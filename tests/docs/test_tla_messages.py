@@ -1,7 +1,5 @@
 """Checks tla/Messages.md against the messages of the code and the actions of the specification."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Runs the commands of the tutorials on testing, and compares their output with what the pages quote."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from pathlib import Path

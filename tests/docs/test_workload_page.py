@@ -1,7 +1,5 @@
 """Follows the tutorial on workloads in a directory outside the checkout, and compares the output with its quotes."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Imports standalone example programs into tests."""
 
-from __future__ import annotations
-
 import importlib.util
 import sys
 from pathlib import Path

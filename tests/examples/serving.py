@@ -1,7 +1,5 @@
 """Runs the web examples under faults: on a test cluster, and in real workers."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

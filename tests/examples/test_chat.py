@@ -1,7 +1,5 @@
 """Tests the chat service in impl/examples/chat: its actor on virtual time, and its page in a real browser."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import asynccontextmanager, suppress

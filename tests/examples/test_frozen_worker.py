@@ -1,7 +1,5 @@
 """Freezes a real web worker and checks the results described in spec/guide/first-steps.md."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

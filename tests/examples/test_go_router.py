@@ -1,7 +1,5 @@
 """Tests the Go router, which shares no code with callboard and so verifies spec/protocol.md independently."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

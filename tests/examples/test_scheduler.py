@@ -1,7 +1,5 @@
 """Tests that jobs in impl/examples/scheduler call their webhooks despite host and webhook failures."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import sys

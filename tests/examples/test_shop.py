@@ -1,7 +1,5 @@
 """Tests that host failures never leave an order in impl/examples/shop half completed."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import sqlite3

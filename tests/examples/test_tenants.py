@@ -1,7 +1,5 @@
 """The tenants example on three uvicorn workers, with uvloop, three replicas, TLS and PostgreSQL."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """pytest options for live fault runs."""
 
-from __future__ import annotations
-
 import pytest
 
 from harness.faults.schedules import Schedule

@@ -1,7 +1,5 @@
 """Live runs of stored scenarios, generated schedules and controls. See harness/faults/README.md."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A short end-to-end fault run with real replicas, hosts and links, and all checkers."""
 
-from __future__ import annotations
-
 import signal
 from pathlib import Path
 

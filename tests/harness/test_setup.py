@@ -3,8 +3,6 @@
 The script runs in a separate checkout, with a fake Python that records what would be installed.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil
@@ -198,6 +196,16 @@ def test_setup_and_the_package_accept_the_same_pythons(checkout: Checkout, versi
     script.write_text(script.read_text().replace("/usr/bin/python3", "false"))  # never install for real
     code, output = checkout.run("model")
     assert (code, "another Python" not in output) == (0, supported)
+
+
+@pytest.mark.slow
+def test_an_environment_of_an_older_python_is_replaced(checkout: Checkout) -> None:
+    old = checkout.path / ".venv/bin/python"
+    old.parent.mkdir(parents=True)
+    old.write_text(PYTHON.replace("    *) echo", "    *version_info*) exit 1 ;;\n    *) echo"))
+    old.chmod(0o755)
+    assert checkout.run("model")[0] == 0
+    assert old.read_text() == PYTHON
 
 
 def list_requirements(group: str) -> list[str]:

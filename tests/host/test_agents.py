@@ -1,7 +1,5 @@
 """Tests real processes under OpenTelemetry's automatic instrumentation and Sentry's SDK."""
 
-from __future__ import annotations
-
 import json
 import secrets
 import sys

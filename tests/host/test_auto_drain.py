@@ -1,7 +1,5 @@
 """Tests automatic drains with real hosts and replicas, on virtual time. The fault matrix covers more faults."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack, suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests balancing and `callboard move` with real hosts and replicas, on virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from bisect import bisect
 from collections import Counter

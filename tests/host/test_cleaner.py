@@ -1,7 +1,5 @@
 """Hosts remove expired receipts and unused rows without being asked."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from contextlib import closing

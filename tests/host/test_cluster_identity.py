@@ -1,7 +1,5 @@
 """Tests CallsStayInCluster and StoreHasOneCluster with several clusters that reuse each other's addresses."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import cycle
 

@@ -1,7 +1,5 @@
 """Tests how a host connects to replicas, joins, reconnects and stops."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Tests the address, TLS files and namespace that a host or router takes from its environment."""
 
-from __future__ import annotations
-
 import socket
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests forking a process that has a host, router or client, as `multiprocessing` does by default on Linux."""
 
-from __future__ import annotations
-
 import asyncio
 import multiprocessing
 import os

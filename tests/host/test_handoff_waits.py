@@ -1,7 +1,5 @@
 """Tests the fixed waits of planned handoffs, on virtual time, where the network and the log add none."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests what callboard's modules import."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from graphlib import TopologicalSorter

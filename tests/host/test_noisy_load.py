@@ -1,7 +1,5 @@
 """Tests the hosts' CPU meters and the balancer on random calls. Without a cluster, a simulated hour takes seconds."""
 
-from __future__ import annotations
-
 from collections import Counter
 from itertools import accumulate
 from random import Random

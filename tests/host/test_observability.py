@@ -1,7 +1,5 @@
 """Tests host metrics, call spans and warnings."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from functools import partial

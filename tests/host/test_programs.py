@@ -1,7 +1,5 @@
 """Tests hosts in programs that use threads, signals, forks, greenlets, reloaders, debuggers or notebooks."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import os

@@ -1,7 +1,5 @@
 """Tests that a removed host either rejoins or stops its program, and that its calls reach other hosts meanwhile."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Tests the typed scans of stored state and entries."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Generic, TypeVar
 

@@ -1,7 +1,5 @@
 """Tests synchronous calls and router readiness."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Tests that a host's certificate identifies its namespace and name to replicas and other hosts."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from functools import partial
 from pathlib import Path

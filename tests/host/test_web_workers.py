@@ -1,7 +1,5 @@
 """Tests the readiness, metrics and replacement of several hosts that share a configuration."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Tests the leak check that runs after each async test."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 

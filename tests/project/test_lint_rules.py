@@ -1,7 +1,5 @@
 """Lint rules for impl/callboard that ruff lacks. They find mistakes that surface only after a rare failure."""
 
-from __future__ import annotations
-
 import ast
 import importlib
 import re

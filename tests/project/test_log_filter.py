@@ -1,7 +1,5 @@
 """Tests the log filter in conftest.py."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests the contents of the source distribution and the wheel."""
 
-from __future__ import annotations
-
 import email
 import os
 import re

@@ -3,8 +3,6 @@
 The exit code is 1 if a property is violated. With --bug, it is 1 if the bug is not found.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import random

@@ -1,7 +1,5 @@
 """Tests what `make properties` reports about a search."""
 
-from __future__ import annotations
-
 from hypothesis import assume, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, rule

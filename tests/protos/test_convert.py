@@ -1,7 +1,5 @@
 """Tests that messages round-trip, and that errors name the invalid field and value."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

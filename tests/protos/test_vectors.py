@@ -1,7 +1,5 @@
 """Tests the code against spec/vectors.json. Other implementations rely on those values, so they must never change."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from operator import itemgetter

@@ -7,8 +7,6 @@ Example:
   python -m tests.seeded_bugs --detector simulator grant_ignores_pending
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import sys

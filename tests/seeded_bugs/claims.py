@@ -1,7 +1,5 @@
 """Check that a test or a live control claims each seeded bug, and that each `catches` marker names one."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

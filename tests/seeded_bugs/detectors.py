@@ -5,8 +5,6 @@ same detectors pass without the bug. Machines and TLC must name a property that 
 whole clusters any property counts, because violations cascade. Traces and marked tests name no property.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """Tests the `catches` marker. `make test` checks the claims of the whole suite before it runs any test."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

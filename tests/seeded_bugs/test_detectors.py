@@ -1,7 +1,5 @@
 """Tests the seeded bug registry and its command. Each detector's own tests show that it catches bugs."""
 
-from __future__ import annotations
-
 import signal
 from itertools import product
 

@@ -1,7 +1,5 @@
 """Tests the limits on the queues of a replica's streams and relays."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from types import SimpleNamespace

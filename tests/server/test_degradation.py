@@ -1,7 +1,5 @@
 """Tests that a replica without a quorum or with a long admission queue sheds load and reports its condition."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

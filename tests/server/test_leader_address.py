@@ -1,7 +1,5 @@
 """Tests how replicas discover the leader's gRPC address."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

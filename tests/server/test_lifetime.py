@@ -1,7 +1,5 @@
 """A cluster outlives any number of namespaces, and the year 2038, without repeating a fencing token."""
 
-from __future__ import annotations
-
 import datetime as dt
 from itertools import pairwise
 

@@ -1,7 +1,5 @@
 """Tests the server's logging, also in a process that has not configured structlog."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import Mock
 

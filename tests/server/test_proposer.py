@@ -1,7 +1,5 @@
 """Tests the leader's proposer: outcomes, retries and ordering after an abandoned proposal."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any, cast
 

@@ -1,7 +1,5 @@
 """Tests health probes, including a TLS process whose socket in $TMPDIR was deleted."""
 
-from __future__ import annotations
-
 import tempfile
 from contextlib import AsyncExitStack
 from pathlib import Path

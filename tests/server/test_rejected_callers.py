@@ -1,7 +1,5 @@
 """Tests that logs and `callboard doctor` report rejected certificates, and that doctor causes no log lines."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import subprocess

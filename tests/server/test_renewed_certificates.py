@@ -1,7 +1,5 @@
 """Tests certificate rotation: new connections use the new files, and existing streams stay open."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import ssl

@@ -1,7 +1,5 @@
 """Tests a leader whose machine vanishes, and whose replacement is elected while the old connections still look open."""
 
-from __future__ import annotations
-
 import json
 from unittest.mock import patch
 

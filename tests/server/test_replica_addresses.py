@@ -1,7 +1,5 @@
 """Tests that clients discover all replicas from one address, and that readiness waits for a replica's peers."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from itertools import cycle, product

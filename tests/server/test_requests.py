@@ -1,7 +1,5 @@
 """Tests that invalid or missing requests return a one-line error and log nothing."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from typing import Any

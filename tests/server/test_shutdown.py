@@ -1,7 +1,5 @@
 """Tests that a stopping replica gives up leadership first, and that open streams do not delay it."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

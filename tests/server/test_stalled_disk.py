@@ -1,7 +1,5 @@
 """Tests a replica on a real disk whose syncs hang or fail."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -1,7 +1,5 @@
 """Tests that a starting replica waits for its dependencies and reports the wait."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import AsyncIterator, Iterator

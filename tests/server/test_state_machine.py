@@ -1,7 +1,5 @@
 """Tests the observers of a replica's state."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 from structlog.testing import capture_logs

@@ -1,7 +1,5 @@
 """Tests TLS on every port: authorization, identities and unusable files."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Tests trace files: their size limit and write failures."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests the embedded Raft engine on simulated TCP, with disks that lose unsynced writes."""
 
-from __future__ import annotations
-
 import pytest
 from attrs import evolve
 

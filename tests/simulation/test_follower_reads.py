@@ -1,7 +1,5 @@
 """Replays the counterexample of FollowerReads (tla/) on real replicas and Raft."""
 
-from __future__ import annotations
-
 import asyncio
 
 from callboard.consensus.pysyncobj_engine.options import CoreSettings

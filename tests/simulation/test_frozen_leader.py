@@ -1,7 +1,5 @@
 """Hosts keep their leases when the leader freezes, and the other replicas elect a leader in time (rule C2)."""
 
-from __future__ import annotations
-
 import gc
 
 import pytest

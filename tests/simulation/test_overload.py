@@ -1,7 +1,5 @@
 """Tests a mixed workload on busy hosts, by the success rate of the worst-served class of callers."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -3,8 +3,6 @@
 Each plan is written out, because a new kind of fault changes the plan that a seed draws.
 """
 
-from __future__ import annotations
-
 import pytest
 from attrs import evolve
 

@@ -1,7 +1,5 @@
 """Tests that the cluster simulator is deterministic, and that all properties hold for a sample of seeds."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests that replicas recover from overload once its cause is gone."""
 
-from __future__ import annotations
-
 import pytest
 
 from callboard.core.hosts import connection

@@ -1,7 +1,5 @@
 """A pytest plugin that runs each of anyio's async tests on a host, beside a busy actor, on virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import inspect

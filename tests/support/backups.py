@@ -1,7 +1,5 @@
 """Restores a backup into a test cluster."""
 
-from __future__ import annotations
-
 from callboard.testing import ActorTestCluster
 
 REPLICA = "replica-1"

@@ -1,7 +1,5 @@
 """Runs headless Chromium for browser tests."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 from collections.abc import AsyncIterator, Iterator

@@ -1,7 +1,5 @@
 """Serves a `ServerCallStream` with a coroutine function instead of actors."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

@@ -1,7 +1,5 @@
 """Runs code in a new process under a cap on memory and CPU time, to test that a limit protects both."""
 
-from __future__ import annotations
-
 import inspect
 import subprocess
 import sys

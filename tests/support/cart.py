@@ -1,7 +1,5 @@
 """A stateful actor for tests."""
 
-from __future__ import annotations
-
 import asyncio
 
 from callboard.host import Actor, method

@@ -1,7 +1,5 @@
 """A pytest plugin for the `catches` marker, by which a test claims that it detects a seeded bug."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Generator
 from functools import wraps

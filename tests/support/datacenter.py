@@ -1,7 +1,5 @@
 """Several clusters on one simulated network."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from functools import partial

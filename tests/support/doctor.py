@@ -1,7 +1,5 @@
 """Runs `callboard doctor`, and checks that no finding depends on the wording of a message."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """An actor whose turn never finishes."""
 
-from __future__ import annotations
-
 import asyncio
 
 from callboard.host import Actor, method

@@ -1,7 +1,5 @@
 """Drives the balancer against the replicated state."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 

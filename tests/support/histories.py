@@ -1,7 +1,5 @@
 """Small histories for checker tests, handwritten or generated from a simulated object."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Drives one host's protocol directly, with the test acting as the leader."""
 
-from __future__ import annotations
-
 from callboard.core.hosts.host import HostPhase, HostProtocol
 from callboard.core.hosts.host_events import (
     Connected,

@@ -1,7 +1,5 @@
 """Drives one leader's protocol over the real replicated state, with the test acting as the hosts and the log."""
 
-from __future__ import annotations
-
 from callboard.core.hosts.leader import LeaderProtocol
 from callboard.core.hosts.leader_events import (
     CloseStream,

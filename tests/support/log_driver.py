@@ -1,7 +1,5 @@
 """Drives the replicated state directly by committing encoded commands in sequence."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -3,8 +3,6 @@
 Full replicas need no such check: `server/proposer.py` logs an error, which fails the test or simulation.
 """
 
-from __future__ import annotations
-
 from callboard.consensus.interface import EngineLimits
 from callboard.core.state.commands import LAST_ID, Command, Request, encode_request
 

@@ -1,7 +1,5 @@
 """Shows that a Hypothesis state machine can fail."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

@@ -1,7 +1,5 @@
 """An actor with context variables, a reminder, and turns that hang."""
 
-from __future__ import annotations
-
 import asyncio
 from contextvars import ContextVar
 

@@ -1,7 +1,5 @@
 """Builds the time series on which alert rules are evaluated."""
 
-from __future__ import annotations
-
 from prometheus_client import CollectorRegistry, generate_latest
 
 from callboard.testing import ActorTestCluster

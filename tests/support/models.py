@@ -1,7 +1,5 @@
 """Helpers that compare the implementation with a reference model, and a base class for such state machines."""
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Collection, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Small applications for tests/host/test_agents.py. The argument names the one to run."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -1,7 +1,5 @@
 """An `owned` function that records when it runs."""
 
-from __future__ import annotations
-
 import asyncio
 
 from callboard.host import OwnedKey

@@ -1,7 +1,5 @@
 """Small simulator plans."""
 
-from __future__ import annotations
-
 from callboard.core.state.slot_records import HandoffSettings
 from harness.simulation.plan import Plan
 

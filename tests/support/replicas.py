@@ -1,7 +1,5 @@
 """Runs replicas in the test's process, and connects hosts, commands and scripted sidecars to them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress

@@ -1,7 +1,5 @@
 """A fake of Dapr's certificate authority, Sentry, that serves the same RPC over TLS."""
 
-from __future__ import annotations
-
 import datetime as dt
 import ssl
 from collections.abc import AsyncIterator, Callable

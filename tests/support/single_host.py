@@ -1,7 +1,5 @@
 """A real host on virtual time, with the test acting as the leader."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine
 from random import Random

@@ -1,7 +1,5 @@
 """A gRPC client written by hand that sends one message and then never reads a byte."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 import struct

@@ -1,7 +1,5 @@
 """Makes the store operations of a test cluster fail, and provides an actor that saves its state."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import ClassVar
 

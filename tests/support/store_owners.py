@@ -1,7 +1,5 @@
 """Builds the hosts and clusters that compete for a state store."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from attrs import evolve

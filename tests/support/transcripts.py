@@ -4,8 +4,6 @@ Blank lines separate blocks. Each block has comments (#), one or more commands, 
 intended behavior change, regenerate the files with REWRITE_TRANSCRIPTS=1 and review the diff.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Protocol

@@ -1,7 +1,5 @@
 """Test environments for each implementation of `Transport`, and a TCP relay that injects faults."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import AsyncIterator, Sequence

@@ -1,7 +1,5 @@
 """A host that runs on each release. Arguments: name, replica addresses, DSN or SQLite file."""
 
-from __future__ import annotations
-
 import sys
 
 import callboard.host

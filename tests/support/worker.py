@@ -1,7 +1,5 @@
 """Actors whose turns and hooks a test can block, on a single host."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import ClassVar
 

@@ -1,7 +1,5 @@
 """Tests switching a running asyncio loop to virtual time, while threads and sockets still get real time."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import threading

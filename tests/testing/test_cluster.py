@@ -1,7 +1,5 @@
 """Tests that the test cluster is deterministic and behaves like a real one."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import textwrap

@@ -1,7 +1,5 @@
 """Tests the faults that applications inject: frozen hosts, a failing store, and the seeded mix."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Tests fault injection into a test cluster's replicas and hosts on virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import signal

@@ -1,7 +1,5 @@
 """Tests that an idle cluster sets few timers, so that a month of virtual time takes a moment."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from typing import ClassVar

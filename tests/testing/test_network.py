@@ -1,7 +1,5 @@
 """Tests simulated network faults. tests/transport/test_contract.py covers the general transport contract."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 

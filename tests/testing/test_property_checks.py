@@ -1,7 +1,5 @@
 """Tests serialization invariants on generated classes, and the property checks offered to applications."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections import Counter, defaultdict, deque

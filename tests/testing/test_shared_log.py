@@ -1,7 +1,5 @@
 """Tests that the simulated engine in `callboard.testing.shared_log` satisfies the contract under all faults."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterable

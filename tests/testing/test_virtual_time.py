@@ -1,7 +1,5 @@
 """Tests that the virtual time loop behaves like asyncio's, and its simulated processes like real ones."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import gc

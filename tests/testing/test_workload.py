@@ -1,7 +1,5 @@
 """Tests `check_workload`, above all that it passes no workload that has failed or has checked nothing."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

@@ -5,8 +5,6 @@ serve`. `python -m tests.transport.attack_target DIRECTORY` prints the ports as 
 closes. While DIRECTORY/verbose exists, rejection logs are not throttled.
 """
 
-from __future__ import annotations
-
 import asyncio
 import resource
 import sys

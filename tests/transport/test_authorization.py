@@ -3,8 +3,6 @@
 The table in spec/guide/security.md must match the results.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator

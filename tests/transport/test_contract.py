@@ -1,7 +1,5 @@
 """The contract that callers of every `Transport` rely on."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Mapping

@@ -1,7 +1,5 @@
 """Tests behavior specific to the gRPC transport."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os

@@ -4,8 +4,6 @@ An unauthenticated client must cost a bounded number of file descriptors, second
 quoted in logs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

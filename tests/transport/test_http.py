@@ -1,7 +1,5 @@
 """Tests the check of the Host header, which protects the HTTP ports from DNS rebinding."""
 
-from __future__ import annotations
-
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import make_mocked_request

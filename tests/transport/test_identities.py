@@ -1,7 +1,5 @@
 """Tests that a certificate identifies at most one replica, host, client, operator or sidecar."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

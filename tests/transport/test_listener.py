@@ -1,7 +1,5 @@
 """Tests listeners with silent clients and exhausted file descriptors."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

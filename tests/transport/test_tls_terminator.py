@@ -1,7 +1,5 @@
 """Tests TLS termination for gRPC servers: key types, rejected clients and limits."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

@@ -1,7 +1,5 @@
 """Tests that a TLS connection behaves like a plaintext one, and keeps its local sockets private."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import fcntl

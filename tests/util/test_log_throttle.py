@@ -1,7 +1,5 @@
 """Tests that warnings about a persistent failure start after a delay and repeat once a minute."""
 
-from __future__ import annotations
-
 import pytest
 
 from callboard.server import failing_work

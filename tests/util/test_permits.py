@@ -1,7 +1,5 @@
 """Tests that `Permits` respects its limit, serves waiters in order and survives cancellation."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 

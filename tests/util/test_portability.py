@@ -1,7 +1,5 @@
 """Tests development without Linux's own calls. The macOS job runs this file, so it must not import the harness."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

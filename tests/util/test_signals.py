@@ -1,7 +1,5 @@
 """Tests signal handlers that several hosts share."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import subprocess

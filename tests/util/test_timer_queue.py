@@ -1,7 +1,5 @@
 """Timers of a `TimerQueue` fire like those of asyncio."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -14,8 +14,6 @@ the tables show medians. `spread` is the widest range of any contender's runs.
 CPU times cover the callers and all processes that work for them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

@@ -1,7 +1,5 @@
 """Tables and the plot of the results."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from statistics import median
 

@@ -4,8 +4,6 @@ Settings differ from the defaults only where that makes Restate faster here: a p
 no retained journals, granian with uvloop for the worker, and aiohttp instead of the SDK's httpx for the callers.
 """
 
-from __future__ import annotations
-
 import os
 import ssl
 import sys

@@ -1,7 +1,5 @@
 """The benchmark's actors as Restate's virtual objects, in an ASGI application."""
 
-from __future__ import annotations
-
 import os
 from datetime import timedelta
 

@@ -12,8 +12,6 @@ this process's hosts, with their periodic checks. Concurrent writes have their
 own benchmark, `harness.benchmarks.durable`.
 """
 
-from __future__ import annotations
-
 import itertools
 import logging
 import re

@@ -1,7 +1,5 @@
 """The actors that the rows call. As a program, this is the remote host, with an echo server for the baselines."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import sys

@@ -1,7 +1,5 @@
 """What a program would do without callboard: echo on a socket, and use a database through its plain library."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import sqlite3

@@ -1,7 +1,5 @@
 """The rows of the benchmark. Each function prepares the rows of one group, which share a kind of baseline."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import itertools

@@ -1,7 +1,5 @@
 """The servers, hosts and connections that the rows use. Each starts when a row first needs it."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 import sys

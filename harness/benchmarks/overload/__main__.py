@@ -5,8 +5,6 @@ Capacity is what 64 callers reach in a closed loop. The bottleneck is `cpu` (a m
 write a row).
 """
 
-from __future__ import annotations
-
 import logging
 from functools import partial
 

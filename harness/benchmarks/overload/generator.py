@@ -3,8 +3,6 @@
 It uses only the event loop's clock, so tests run it on virtual time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Sequence

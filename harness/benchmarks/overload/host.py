@@ -1,7 +1,5 @@
 """The host under load. It runs in its own process, or in the generator's for local calls."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

@@ -1,7 +1,5 @@
 """Starts a replica, a host and its store, measures their capacity, and offers multiples of it."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import itertools

@@ -1,7 +1,5 @@
 """The table and the plot of the overload benchmark."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Compares the linearizability verdicts with those of Porcupine, which the Go program in this directory runs."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from collections.abc import Iterable

@@ -11,8 +11,6 @@ With Sentry, the runs are repeated with mutual TLS. Sentry 1.18 serves health ch
 stays on 127.0.0.1.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import subprocess

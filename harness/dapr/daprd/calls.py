@@ -4,8 +4,6 @@ An actor counts as active in an application from its first call until the sideca
 is a control: a frozen sidecar cannot deactivate its actors, so it must produce duplicates.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

@@ -1,7 +1,5 @@
 """Three replicas with real sidecars, and the faults that every trial injects into them."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator, Mapping, Sequence

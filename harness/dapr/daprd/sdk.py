@@ -1,7 +1,5 @@
 """Trials of `sdk_app`, whose reminders and workflows depend on both placement and Dapr's Scheduler."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import signal

@@ -4,8 +4,6 @@ The test uses only the context that you name, in a new namespace that it deletes
 nodes, a default storage class, cert-manager with its CSI driver, and an image built from impl/deploy/Containerfile.
 """
 
-from __future__ import annotations
-
 import json
 import secrets
 import shutil

@@ -4,8 +4,6 @@ Each machine is a network namespace. A scenario runs in unprivileged namespaces 
 with it. NAMES selects scenarios; `list` prints them. Logs are kept in .build/network.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -3,8 +3,6 @@
 The hosts run the application that `callboard new` creates, and are configured only by environment variables.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 import subprocess

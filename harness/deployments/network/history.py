@@ -1,7 +1,5 @@
 """Checks the output of `harness.deployments.network.caller`."""
 
-from __future__ import annotations
-
 import json
 from itertools import pairwise
 

@@ -1,7 +1,5 @@
 """Runs a Python module with patches: python -m harness.deployments.network.launcher PATCH,... MODULE ARGUMENTS..."""
 
-from __future__ import annotations
-
 import asyncio
 import runpy
 import sys

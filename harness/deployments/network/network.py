@@ -1,7 +1,5 @@
 """Machines on one bridge, with name servers and packet filters. It needs the namespaces that `__main__` creates."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """The scenarios. A step fails on a lost or repeated write, an unserved actor and, by default, a lapsed lease."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

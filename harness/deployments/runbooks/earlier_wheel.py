@@ -1,7 +1,5 @@
 """Builds an earlier release's wheel from the git history, for tests of upgrades and downgrades."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import zipfile

@@ -3,8 +3,6 @@
 Runs `callboard` with support for feature level N, which behaves like the latest real level.
 """
 
-from __future__ import annotations
-
 import sys
 
 from callboard.cli.main import main

@@ -5,8 +5,6 @@ evaluates the shipped alert rules on replica and host metrics. Exits with 0 only
 without a warning, no call ran twice, and no false alert fired.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import resource

@@ -3,8 +3,6 @@
 Takes about 30 seconds for each row. Fails if `exclusive` has a duplicate owner or a target does not converge.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import Sequence

@@ -3,8 +3,6 @@
 It observes only the hosts, so the service under comparison needs no admin API.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Renders results as a terminal table, a Markdown table and an SVG chart."""
 
-from __future__ import annotations
-
 import textwrap
 from collections.abc import Iterator, Sequence
 from html import escape

@@ -1,7 +1,5 @@
 """Turns the hosts' placement samples into the result of one fault."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 
 from attrs import evolve, frozen

@@ -1,7 +1,5 @@
 """The systems that `make compare` measures."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Replica disk faults: lost unsynced writes, a full disk and a hung disk."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import resource

@@ -1,7 +1,5 @@
 """Faults of links: partitions, resets, latency, bandwidth limits and slicing."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable

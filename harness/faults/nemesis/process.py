@@ -3,8 +3,6 @@
 A fault's lane selects replicas, hosts or etcd members.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

@@ -1,7 +1,5 @@
 """How a nemesis declares itself. Validation, schedule generation and the runner read only these declarations."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Callable, Iterator, Mapping, Sequence
 from textwrap import wrap
 from typing import Literal

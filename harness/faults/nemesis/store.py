@@ -1,7 +1,5 @@
 """Faults between a host and PostgreSQL."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

@@ -1,7 +1,5 @@
 """Web worker faults: blocked, paused, killed or reloaded. Recovery is left to the web server."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """SVG charts with a common time axis, so that simultaneous events line up."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 from html import escape

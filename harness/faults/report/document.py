@@ -1,7 +1,5 @@
 """HTML building blocks for reports."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 from html import escape

@@ -1,7 +1,5 @@
 """Charts of actor ownership over time, and close-ups of checker findings."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 from typing import Any

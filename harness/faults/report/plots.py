@@ -1,7 +1,5 @@
 """Operations over time: how long they took, and how they ended."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """The HTML report of a run."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Collection, Iterator
 from html import escape

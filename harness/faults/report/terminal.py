@@ -1,7 +1,5 @@
 """Shows a run in a terminal, 80 columns wide: what happened over time, what callers saw, and the verdicts."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Iterable, Iterator

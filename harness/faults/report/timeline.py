@@ -1,7 +1,5 @@
 """Draws faults and leaders of a run over time."""
 
-from __future__ import annotations
-
 from harness.faults.report.charts import Chart
 from harness.faults.report.view import View, pick_colour, render_legend
 

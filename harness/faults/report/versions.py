@@ -1,7 +1,5 @@
 """Charts the table version of each process over time."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import groupby, pairwise
 

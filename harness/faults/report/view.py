@@ -1,7 +1,5 @@
 """Holds the clock, the colours and the bands that all charts of a run share."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 

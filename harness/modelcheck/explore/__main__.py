@@ -1,7 +1,5 @@
 """The command line: ``python -m harness.modelcheck.explore``."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Iterable

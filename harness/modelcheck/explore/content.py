@@ -1,7 +1,5 @@
 """Builds the explorer's JSON data: states, transitions, and documented variables and actions."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The behaviors that the page steps through. TLC finds their states; the explanations are written here."""
 
-from __future__ import annotations
-
 from attrs import frozen
 
 

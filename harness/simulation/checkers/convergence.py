@@ -1,7 +1,5 @@
 """Checks `Convergence`, `EventuallyServed` and `SlowHostIsolation` after the last fault."""
 
-from __future__ import annotations
-
 import asyncio
 
 from attrs import define, fields, frozen

@@ -1,7 +1,5 @@
 """Checks the history of a simulated run."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Iterator

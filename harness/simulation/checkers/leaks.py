@@ -5,8 +5,6 @@ attribute.
 """
 # ruff: noqa: SLF001 - no application needs to know what is taken
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from collections import deque

@@ -1,7 +1,5 @@
 """Checks `NoRetriesWithoutFaults` while a quiet run lasts. `monitors/retries.py` defines waste and its exemptions."""
 
-from __future__ import annotations
-
 import asyncio
 
 from callboard.server.hosts.watches import Watch

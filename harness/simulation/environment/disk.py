@@ -7,8 +7,6 @@ of the unsynced changes of names the first few survive. When only the process is
 As on Linux, the bytes of a failed sync stay readable, but no later sync writes them.
 """
 
-from __future__ import annotations
-
 import os
 import random
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """The embedded engine of each simulated replica: its real code, over a simulated disk and simulated TCP."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial

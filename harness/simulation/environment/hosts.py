@@ -1,7 +1,5 @@
 """Runs a real host as a simulated process, recording its grants and checking their use."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 from typing import Any, Protocol, cast

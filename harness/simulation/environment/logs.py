@@ -1,7 +1,5 @@
 """Captures the logs of simulated processes."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -4,8 +4,6 @@ These are not faults; any asyncio program can encounter them. The loop preserves
 registration order, and timers in deadline order and never early.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator

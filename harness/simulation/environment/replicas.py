@@ -1,7 +1,5 @@
 """Builds real replicas on a simulated network."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Any
 

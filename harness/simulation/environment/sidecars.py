@@ -1,7 +1,5 @@
 """Connects simulated Dapr sidecars (harness/dapr) to the simulated cluster, under policy `barrier`."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from random import Random

@@ -4,8 +4,6 @@ As in `callboard.testing.network`, data is subject to link latency, is held whil
 receiver's context.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextvars import Context, copy_context

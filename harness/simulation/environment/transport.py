@@ -1,7 +1,5 @@
 """The simulated cluster's network, with traffic and retry counters and I/O perturbations."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial

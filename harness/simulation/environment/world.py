@@ -1,7 +1,5 @@
 """One simulated cluster: replicas, hosts, routers and sidecars as processes of one event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from abc import ABC, abstractmethod

@@ -1,7 +1,5 @@
 """Disk and power faults for replicas that use the embedded engine."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 from functools import partial

@@ -3,8 +3,6 @@
 The messages use the victim's incarnation number, which any process can read from the table.
 """
 
-from __future__ import annotations
-
 from attrs import frozen
 
 from callboard.protos import convert

@@ -1,7 +1,5 @@
 """Injects a plan's faults and counts their effects, since a fault without an effect proves nothing."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections import Counter

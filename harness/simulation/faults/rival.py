@@ -1,7 +1,5 @@
 """Another cluster that takes the state store (`StoreHasOneCluster`) or an address (`CallsStayInCluster`)."""
 
-from __future__ import annotations
-
 import asyncio
 
 from callboard.core.state.commands import TakeStore

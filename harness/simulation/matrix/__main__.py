@@ -4,8 +4,6 @@ CELLS are prefixes or glob patterns, such as leader/port or '*/flapping'; `list`
 if safety is violated, a fault has no effect, or a cell without a slow or flapping process misses a target.
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import sys

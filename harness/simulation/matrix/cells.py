@@ -1,7 +1,5 @@
 """The cells of the matrix."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from enum import StrEnum
 from fnmatch import fnmatchcase

@@ -1,7 +1,5 @@
 """Runs one cell with one seed, under the simulator's safety checkers."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import Counter, defaultdict

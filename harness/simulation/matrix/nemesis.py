@@ -1,7 +1,5 @@
 """Injects one fault into one process, and counts its effects."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 from typing import cast

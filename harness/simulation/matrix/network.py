@@ -1,7 +1,5 @@
 """A simulated network in which the RPC port of a process can fail independently of its other links."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable

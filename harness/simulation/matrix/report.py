@@ -1,7 +1,5 @@
 """Renders measurements as tables and as an SVG heat map. Each figure is the worst over the seeds of its cell."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from html import escape

@@ -1,7 +1,5 @@
 """Measurements and their targets."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

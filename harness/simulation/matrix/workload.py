@@ -4,8 +4,6 @@
 write to each slot once a second, and a turn in each slot that outlasts the run.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import math

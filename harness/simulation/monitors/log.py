@@ -4,8 +4,6 @@ Covers `ReplicaAgreement`, `DurableMembership`, `LinearizableMembership`, `Apply
 `FenceMonotonic`, `MinimalMovement`, `Balance` and `SwapsKeepShares`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

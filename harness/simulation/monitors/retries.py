@@ -6,8 +6,6 @@ certain kinds of wasted work for a fixed time. Any other waste is a violation.
 Replicas never restart in such a run, as that would excuse nearly everything. `PlannedChanges` covers restarts.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable
 from enum import StrEnum

@@ -1,7 +1,5 @@
 """Attaches `RoundChecker` to simulated leaders to check `BarrierOrder` and `SlowHostIsolation`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from functools import partial

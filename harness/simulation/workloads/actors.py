@@ -1,7 +1,5 @@
 """Workload actors for simulated clusters. They use the application API and record their turns."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Simulated clients that call actors in a loop and record each operation."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine

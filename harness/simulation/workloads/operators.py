@@ -1,7 +1,5 @@
 """Simulated operators that call the admin service."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from contextlib import suppress

@@ -3,8 +3,6 @@
 It checks `SingleActivation` and `FenceMonotonic` at each start, and `EventuallyServed` after the last fault.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import cast
 

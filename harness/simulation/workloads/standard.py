@@ -1,7 +1,5 @@
 """The workload of a simulated run: what its hosts serve, and who calls them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from random import Random

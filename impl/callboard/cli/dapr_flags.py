@@ -1,7 +1,5 @@
 """Dapr-related flags for `callboard serve`, most of which mirror Dapr's placement service."""
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

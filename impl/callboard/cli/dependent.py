@@ -6,8 +6,6 @@ The kernel sends SIGNAL to the program when the thread that started it exits, ev
 are kept minimal for fast startup.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import os

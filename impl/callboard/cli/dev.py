@@ -3,8 +3,6 @@
 The server lives in `callboard.cli.dev_server` and is imported late, so that the first output appears immediately.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

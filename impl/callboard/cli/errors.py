@@ -1,7 +1,5 @@
 """The errors that end a command, and their exit codes."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import TYPE_CHECKING, override
 

@@ -1,7 +1,5 @@
 """Atomic, durable file writes."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

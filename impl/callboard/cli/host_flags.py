@@ -1,7 +1,5 @@
 """Host-related flags for `callboard serve`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import click

@@ -1,7 +1,5 @@
 """Log destinations other than standard error: standard output, and files that rotate as those of Dapr do."""
 
-from __future__ import annotations
-
 import atexit
 import datetime as dt
 import glob

@@ -1,7 +1,5 @@
 """The logging flags of `callboard serve`, which are those of Dapr 1.19."""
 
-from __future__ import annotations
-
 import logging
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Logging, as human-readable text or JSON lines."""
 
-from __future__ import annotations
-
 import logging
 import sys
 import traceback

@@ -1,7 +1,5 @@
 """`callboard new`: create a sample application."""
 
-from __future__ import annotations
-
 import re
 from importlib.resources import files
 from pathlib import Path

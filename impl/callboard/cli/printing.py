@@ -1,7 +1,5 @@
 """Table and JSON output for CLI commands. It imports protobuf late, because those that read a store need none."""
 
-from __future__ import annotations
-
 import errno
 import os
 import sys

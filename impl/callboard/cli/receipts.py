@@ -1,7 +1,5 @@
 """The receipts of idempotent calls in `callboard actor show`."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """`callboard replica replace`: online replacement of a replica that lost its data directory."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping
 from pathlib import Path

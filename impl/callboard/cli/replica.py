@@ -1,7 +1,5 @@
 """`callboard replica`: replace a replica that lost its disk."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`callboard store`: maintain a state store without a cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -1,7 +1,5 @@
 """Plain output of commands. Each argument is one line, so that no name can move the cursor or pose as a line."""
 
-from __future__ import annotations
-
 import json
 
 import click

@@ -1,7 +1,5 @@
 """The timing flags that `callboard serve` and `callboard namespace create` share."""
 
-from __future__ import annotations
-
 import click
 
 from callboard.cli.types import Decorator, DurationMs, stack_decorators

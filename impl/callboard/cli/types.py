@@ -1,7 +1,5 @@
 """Click parameter types whose errors name the flag and the value."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from typing import Any, override

@@ -1,7 +1,5 @@
 """Helpers shared by all engines for applying commands and publishing leadership changes."""
 
-from __future__ import annotations
-
 import logging
 
 from callboard.consensus.interface import Leadership, LeadershipObserver, StateMachine

@@ -3,8 +3,6 @@
 It meets the contract in `callboard.consensus.interface` except for durability. Every engine starts with an empty log.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any, ClassVar, override
 

@@ -1,7 +1,5 @@
 """Parses and formats Go-style durations such as "8s", "1m30s" and "500ms"."""
 
-from __future__ import annotations
-
 import re
 from fractions import Fraction
 

@@ -10,8 +10,6 @@ Resigning and abstaining for a fixed time would leave no leader when all abstain
 still broken.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Mapping
 from enum import StrEnum

@@ -3,8 +3,6 @@
 The namespace's oldest host does this for all. Two hosts may overlap, because `forget_unused` is safe beside anything.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from callboard.host.common.logs import get_logger

@@ -4,8 +4,6 @@ A test cluster asks `Host._internals`, and nothing else that is private, so a ho
 changing it.
 """
 
-from __future__ import annotations
-
 from callboard.core.hosts.host_events import HeldGrant
 from callboard.host.cleaner import Cleaner
 from callboard.host.driver import HostRunner

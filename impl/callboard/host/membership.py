@@ -4,8 +4,6 @@ A host rejoins by itself, because it often runs in a web server's worker, where 
 even if another process has taken its name: containers that share a name would otherwise restart each other forever.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager

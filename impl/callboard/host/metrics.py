@@ -4,8 +4,6 @@ Each web worker has its own port from a range, and so is an ordinary target. `pr
 no custom collectors, and one worker that scraped the others would hide them all when it stalls.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress

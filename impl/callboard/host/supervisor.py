@@ -4,8 +4,6 @@ Deregistration requires the incarnation's secret token, which each host process 
 parent accepts connections only from its descendants.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import struct

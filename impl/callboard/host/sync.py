@@ -1,7 +1,5 @@
 """`SyncRouter` runs a router or a host in a thread, for programs without an event loop: scripts, Flask, Django."""
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import concurrent.futures.thread  # registers its end at the exit before a host does, and so ends after the host

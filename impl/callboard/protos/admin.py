@@ -1,7 +1,5 @@
 """The Admin service's constants, and the meaning of its replies. Commands import these without the whole server."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable
 from enum import StrEnum

@@ -1,7 +1,5 @@
 """Detects the conditions under which a running replica serves hosts late or not at all."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Tracks operations that keep failing on retry, for logs, metrics and `callboard doctor`."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 

@@ -1,7 +1,5 @@
 """One replica's read-only view of its group."""
 
-from __future__ import annotations
-
 from callboard.consensus.interface import Engine
 from callboard.core.hosts.replicas import find_cluster_mismatch
 from callboard.core.state.records import ReplicatedState

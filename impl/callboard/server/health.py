@@ -1,7 +1,5 @@
 """Reports a replica's process, disk, certificate and peer health to the CLI, metrics and logs."""
 
-from __future__ import annotations
-
 import shutil
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping

@@ -4,8 +4,6 @@ A follower relays to a new leader as soon as it knows of it, because a frozen le
 gets a new connection, even to the same replica, which may have returned on another machine.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from contextlib import closing, suppress

@@ -1,7 +1,5 @@
 """A replica's HTTP servers: the health port (probes, state, metrics, console) and the metrics port."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection
 from typing import Protocol

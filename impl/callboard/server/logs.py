@@ -1,7 +1,5 @@
 """Structured logging on top of `logging`, so that the embedding process controls the output."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from typing import Any

@@ -1,7 +1,5 @@
 """Proposes commands with at-most-once semantics, by retrying under the same request ID."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -4,8 +4,6 @@ The list is kept in a local file. In the replicated log, it would let any unauth
 write and fsync.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Decodes and validates gRPC requests before they reach their handlers."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 from google.protobuf.message import DecodeError, Message

@@ -1,7 +1,5 @@
 """Starts a replica, waiting for dependencies such as certificates, free ports and etcd."""
 
-from __future__ import annotations
-
 import asyncio
 
 import structlog

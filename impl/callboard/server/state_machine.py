@@ -1,7 +1,5 @@
 """Applies committed commands to the replicated state and notifies observers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from callboard.core.state.commands import MalformedCommandError, UnknownCommandError, decode_request

@@ -12,8 +12,6 @@ Example:
 """
 # ruff: noqa: SLF001 - asyncio has no public API for replacing a loop's clock
 
-from __future__ import annotations
-
 import asyncio
 import math
 import selectors

@@ -5,8 +5,6 @@ context manager that heals on exit.
 """
 # ruff: noqa: SLF001 - this module is a part of `ActorTestCluster`
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress

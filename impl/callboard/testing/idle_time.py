@@ -8,8 +8,6 @@ Day-long leases would avoid the renewals too, but change what happens after a fa
 """
 # ruff: noqa: SLF001 - this module is a part of `ActorTestCluster`, and uses `Host._internals`
 
-from __future__ import annotations
-
 import math
 from typing import Any, Protocol, cast
 

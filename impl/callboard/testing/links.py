@@ -1,7 +1,5 @@
 """Simulated links with latency and partitions, shared by `network` and other simulated protocols."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

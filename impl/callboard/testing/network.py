@@ -7,8 +7,6 @@ Connections and calls each have a client half and a server half. Each half runs 
 process, captured when that process dialed or bound.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import deque

@@ -4,8 +4,6 @@ The checks generate values from type annotations and pass them through the code 
 values. They never call actor methods.
 """
 
-from __future__ import annotations
-
 import copy
 import enum
 import re

@@ -23,8 +23,6 @@ Example:
     ```
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Sequence

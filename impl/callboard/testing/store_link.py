@@ -3,8 +3,6 @@
 Once sent, an access is applied even if the host dies or times out, as in a real database.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial

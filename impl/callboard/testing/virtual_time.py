@@ -16,8 +16,6 @@ pytest-asyncio (1.4 or newer) runs the tests of a directory, and their fixtures,
 """
 # ruff: noqa: SLF001 - the loop and its processes are one mechanism in two classes
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import logging

@@ -1,7 +1,5 @@
 """The gRPC client, with certificate reloading and bounded stream counts."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -1,7 +1,5 @@
 """What the gRPC server and client share."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The gRPC server, with bounded stream counts."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence

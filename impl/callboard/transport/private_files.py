@@ -1,7 +1,5 @@
 """Directories that only this user can access, and the Unix sockets that carry plaintext to and from gRPC."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import shutil

@@ -1,7 +1,5 @@
 """HOST:PORT addresses, and the environment variables that say how to reach a cluster."""
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Iterable
 

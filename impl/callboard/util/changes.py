@@ -1,7 +1,5 @@
 """A notification that any number of tasks can wait for."""
 
-from __future__ import annotations
-
 import asyncio
 
 

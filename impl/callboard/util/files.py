@@ -1,7 +1,5 @@
 """Reading files that users name, which may be the wrong ones, and of any size."""
 
-from __future__ import annotations
-
 import errno
 from pathlib import Path
 from typing import BinaryIO

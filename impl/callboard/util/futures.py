@@ -1,7 +1,5 @@
 """Helpers for futures and events."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

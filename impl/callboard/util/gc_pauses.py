@@ -1,7 +1,5 @@
 """Measures the pauses of Python's garbage collector."""
 
-from __future__ import annotations
-
 import gc
 import time
 from collections import deque

@@ -1,7 +1,5 @@
 """Rate limiting for warnings about repeated failures."""
 
-from __future__ import annotations
-
 from attrs import define, field
 
 PAUSE_MAX_S = 10.0

@@ -3,8 +3,6 @@
 Production runs on Linux, and development also on macOS. Features are detected, so that tests can remove them on Linux.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

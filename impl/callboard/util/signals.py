@@ -1,7 +1,5 @@
 """Handling of shutdown signals."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

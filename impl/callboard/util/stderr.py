@@ -1,7 +1,5 @@
 """A standard error stream that does not block the process when its reader or its disk stalls."""
 
-from __future__ import annotations
-
 import atexit
 import io
 import logging

@@ -1,7 +1,5 @@
 """Lowers the interpreter's thread switch interval while any host runs in this process."""
 
-from __future__ import annotations
-
 import sys
 import threading
 

@@ -1,7 +1,5 @@
 """Keeps users' text, such as an actor id or a host name, from acting on a terminal, a log or a shell."""
 
-from __future__ import annotations
-
 import shlex
 
 

@@ -1,7 +1,5 @@
 """Threads for system calls that may never return."""
 
-from __future__ import annotations
-
 import signal
 import threading
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A timer that ticks a protocol state machine at its next deadline."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Many timeouts on one timer of the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 make faults APP=impl/examples/shop/shop_faults.py
 """
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 

@@ -7,8 +7,6 @@ curl -X POST localhost:8000/tenants/alice/jobs
 curl localhost:8000/owners
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -1,7 +1,5 @@
 """Tests that `callboard doctor` names long turns that make calls fail, and that its remedy ends them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import ClassVar

@@ -3,8 +3,6 @@
 `pytest -rP tests/cli/doctor/test_command.py` prints the reports.
 """
 
-from __future__ import annotations
-
 import asyncio
 import datetime as dt
 import json

@@ -1,7 +1,5 @@
 """Tests that a subscription which ends with its activation is not a failed call, for `callboard doctor` and alerts."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator
 

@@ -1,7 +1,5 @@
 """Tests doctor's advice for fleets that have outgrown their lease, their slots or one machine."""
 
-from __future__ import annotations
-
 import pytest
 
 from callboard.cli.doctor.fleet_rules import check_addresses

@@ -1,7 +1,5 @@
 """Tests that `callboard doctor` names the known risks of the state store, and that they leave the cluster healthy."""
 
-from __future__ import annotations
-
 import json
 import re
 import sqlite3

@@ -1,7 +1,5 @@
 """Tests that a command pasted from `callboard doctor` acts on the cluster and the namespace that it examined."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

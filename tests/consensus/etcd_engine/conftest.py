@@ -3,8 +3,6 @@
 The fixtures are not session-scoped, because idle members also use CPU.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

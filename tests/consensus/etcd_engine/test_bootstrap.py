@@ -1,7 +1,5 @@
 """Tests the etcd engine's startup validation, TLS, authentication and endpoint selection."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import nullcontext
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests how the etcd client selects an endpoint, and which errors it retries."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import AsyncMock
 

@@ -1,7 +1,5 @@
 """Runs the engine conformance suite against a three-member etcd cluster."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests the etcd engine's data directory."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

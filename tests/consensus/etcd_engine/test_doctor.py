@@ -1,7 +1,5 @@
 """Tests what `callboard doctor` says about etcd's version, lease and history."""
 
-from __future__ import annotations
-
 import pytest
 from attrs import evolve
 

@@ -1,7 +1,5 @@
 """Tests the etcd engine's leader election."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import Mock
 

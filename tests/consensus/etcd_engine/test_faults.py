@@ -1,7 +1,5 @@
 """Tests the etcd engine under member crashes, pauses, partitions, compaction and lease expiry."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path

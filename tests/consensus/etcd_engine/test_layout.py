@@ -1,7 +1,5 @@
 """Tests the etcd engine's keys."""
 
-from __future__ import annotations
-
 from callboard.consensus.etcd_engine.layout import end_of
 
 

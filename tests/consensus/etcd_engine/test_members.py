@@ -1,7 +1,5 @@
 """Tests the etcd engine with members that are learners, frozen, slow to elect, or secretive about their alarms."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from contextlib import aclosing, suppress

@@ -1,7 +1,5 @@
 """Checks the model of etcd, on which `make properties ONLY=etcd` relies, against real etcd."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing, asynccontextmanager
 from random import Random

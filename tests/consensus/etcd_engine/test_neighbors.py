@@ -1,7 +1,5 @@
 """Tests that the etcd engine harms neither other applications nor other clusters in its etcd."""
 
-from __future__ import annotations
-
 import asyncio
 from base64 import b64encode
 from contextlib import asynccontextmanager

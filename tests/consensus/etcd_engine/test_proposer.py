@@ -3,8 +3,6 @@
 The store is a small model of etcd transactions. The mutant tests show that the check catches a broken proposer.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable, Iterable, Sequence

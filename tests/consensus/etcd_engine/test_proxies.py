@@ -1,7 +1,5 @@
 """Tests the etcd client behind etcd's gRPC proxy, and behind a TCP load balancer."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import aclosing, asynccontextmanager

@@ -1,7 +1,5 @@
 """Tests the etcd engine's settings."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that the peer codec accepts only the defined message types."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 

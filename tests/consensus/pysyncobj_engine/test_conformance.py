@@ -1,7 +1,5 @@
 """Runs the conformance suite against the embedded engine with one, three and five replicas."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests how eligibility affects elections and leadership transfers in the embedded engine."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import combinations
 from random import Random

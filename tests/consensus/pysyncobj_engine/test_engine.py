@@ -1,7 +1,5 @@
 """Tests the embedded engine on real sockets and disks, including TLS and startup validation."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from pathlib import Path

@@ -4,8 +4,6 @@ Labels such as V1 and D4 refer to the PySyncObj defects in DEFECTS.md, which the
 repeats the scenarios with seeded bugs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import pickle

@@ -4,8 +4,6 @@ A replica may stop deliberately, for example if it sees two leaders in one term 
 must never raise an unexpected exception.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from contextlib import suppress

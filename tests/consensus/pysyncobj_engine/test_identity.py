@@ -1,7 +1,5 @@
 """Tests data directory identity, group formation and peer admission."""
 
-from __future__ import annotations
-
 import errno
 import random
 

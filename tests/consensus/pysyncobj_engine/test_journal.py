@@ -1,7 +1,5 @@
 """Tests that the journal keeps synced data after any crash, truncates torn tails and rejects corruption."""
 
-from __future__ import annotations
-
 import errno
 import random
 

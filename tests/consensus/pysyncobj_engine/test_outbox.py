@@ -1,7 +1,5 @@
 """Tests the messages that wait for a journal sync."""
 
-from __future__ import annotations
-
 from callboard.consensus.pysyncobj_engine import codec
 from callboard.consensus.pysyncobj_engine.outbox import Outbox
 

@@ -1,7 +1,5 @@
 """Tests the embedded engine's linearizable reads."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 from callboard.consensus.pysyncobj_engine import reads as raft_reads

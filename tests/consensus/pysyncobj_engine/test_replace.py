@@ -1,7 +1,5 @@
 """Tests replacing a lost data directory with a replacement ticket."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Tests snapshot integrity, on disk and during chunked transfer."""
 
-from __future__ import annotations
-
 import pytest
 
 from callboard.consensus.interface import EngineStartError

@@ -1,7 +1,5 @@
 """Tests the embedded engine's trace records."""
 
-from __future__ import annotations
-
 from callboard.consensus.pysyncobj_engine import tracing
 
 

@@ -1,7 +1,5 @@
 """Tests that only frames from accepted peers reach Raft."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 import struct

@@ -16,8 +16,6 @@ Members live in the real replicated state, so incarnations and versions are thos
     status | deadline                 print the protocol's status or its next deadline
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from attrs import evolve

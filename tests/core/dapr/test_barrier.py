@@ -1,7 +1,5 @@
 """Tests barrier protocol cases that transcripts omit: server misuse, late or unusual messages, and batching."""
 
-from __future__ import annotations
-
 import pytest
 
 from callboard.core.dapr.barrier import BarrierNamespace, step_of

@@ -1,7 +1,5 @@
 """Tests sidecar message validation: status codes, error messages, check order and limits."""
 
-from __future__ import annotations
-
 import pytest
 from attrs import evolve
 from hypothesis import given

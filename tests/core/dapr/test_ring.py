@@ -3,8 +3,6 @@
 Its property tests are in tests/properties/reference/test_models.py.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from callboard.core.dapr.ring import Ring, ring_hash, virtual_nodes

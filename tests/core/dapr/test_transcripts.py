@@ -1,7 +1,5 @@
 """Transcripts of barrier rounds, one rule per file."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

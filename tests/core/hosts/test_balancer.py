@@ -1,7 +1,5 @@
 """Runs the balancer against the replicated state, with exact reports of a given load."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests how a cluster id is assigned, and when a host or router adopts a new one."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

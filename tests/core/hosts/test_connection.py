@@ -1,7 +1,5 @@
 """Tests how a host selects a replica, switches replicas and deregisters."""
 
-from __future__ import annotations
-
 from itertools import count
 from unittest.mock import Mock
 

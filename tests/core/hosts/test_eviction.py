@@ -1,7 +1,5 @@
 """Tests eviction of silent members after a leader stall, and when all members are silent."""
 
-from __future__ import annotations
-
 import pytest
 
 from callboard.core.hosts.known_hosts import BLACKOUT_TIMEOUTS, Liveness

@@ -1,7 +1,5 @@
 """Tests that a leader accepts a message about an incarnation only from that incarnation."""
 
-from __future__ import annotations
-
 import pytest
 from attrs import evolve
 

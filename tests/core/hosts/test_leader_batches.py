@@ -1,7 +1,5 @@
 """Tests how a leader batches host changes, retries rejected batches and limits command size."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import pytest

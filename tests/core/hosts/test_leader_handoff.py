@@ -1,7 +1,5 @@
 """Tests the leader's handling of grants, fencing tokens, tombstones and overdue members."""
 
-from __future__ import annotations
-
 import pytest
 
 from callboard.core.hosts.leader_events import LeaderLimits, ProposalFailed, SendGone, SendTable

@@ -1,7 +1,5 @@
 """Tests renewal intervals and silence timeouts. Lease deadlines are tested against the reference model."""
 
-from __future__ import annotations
-
 from attrs import evolve
 
 from callboard.core.hosts.leases import renew_every_ms, watch_heartbeat_ms, watch_timeout_ms

@@ -1,7 +1,5 @@
 """Tests that the slot index identifies the hosts affected by a slot move."""
 
-from __future__ import annotations
-
 import pytest
 from attrs import evolve
 

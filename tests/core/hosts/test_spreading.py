@@ -1,7 +1,5 @@
 """Tests which redirects a replica plans."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that a host stall, such as CPU throttling in a container, is not mistaken for another failure."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

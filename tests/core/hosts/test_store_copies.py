@@ -1,7 +1,5 @@
 """Tests who may join with a copy of a store, and which sequences of reports count as two copies."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

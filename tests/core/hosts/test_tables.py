@@ -3,8 +3,6 @@
 tests/properties/reference/table_machine.py checks out-of-order deltas against a model.
 """
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 import re

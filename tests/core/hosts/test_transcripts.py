@@ -1,7 +1,5 @@
 """Replays host and leader transcripts, one scenario per file. They are the shortest introduction to the protocol."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests the leader's operator views of pending handoffs, overdue hosts and leases."""
 
-from __future__ import annotations
-
 from attrs import evolve
 
 from callboard.core.hosts.leader_events import RenewalReceived, StateChanged

@@ -1,7 +1,5 @@
 """Tests the limit on the waiting lists of a namespace's slots."""
 
-from __future__ import annotations
-
 import pytest
 from attrs import evolve
 

@@ -3,8 +3,6 @@
 Walks for policy `exclusive` are in tests/properties/reference/exclusive_walk.py.
 """
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

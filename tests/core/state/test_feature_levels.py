@@ -1,7 +1,5 @@
 """Tests that old logs and snapshots still replay to the same state, as upgrades require."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

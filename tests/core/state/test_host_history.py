@@ -1,7 +1,5 @@
 """Tests the bounded history of host joins and departures against its model."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

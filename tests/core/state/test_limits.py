@@ -1,7 +1,5 @@
 """Tests each limit of the replicated state at and just beyond its boundary, including the error message."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests log entries that are malformed, from a newer release, or already applied."""
 
-from __future__ import annotations
-
 import pytest
 from attrs import evolve
 from hypothesis import given

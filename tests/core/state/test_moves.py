@@ -1,7 +1,5 @@
 """Tests the replicated state of both replica groups while a cluster moves between them."""
 
-from __future__ import annotations
-
 from attrs import evolve
 
 from callboard.core.state.commands import (

@@ -3,8 +3,6 @@
 tests/properties/reference/membership_machine.py compares sessions and operators' requests with a model.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from callboard.core.state import membership

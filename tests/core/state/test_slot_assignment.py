@@ -6,8 +6,6 @@ Otherwise replicas would diverge during an upgrade. After the first release, cha
 movement.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from itertools import product

@@ -3,8 +3,6 @@
 `tests/properties/reference/table_machine.py` compares all of this with a model.
 """
 
-from __future__ import annotations
-
 import pytest
 from attrs import evolve
 from hypothesis import given

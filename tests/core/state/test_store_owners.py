@@ -5,8 +5,6 @@ expire, and two clusters never alternate in taking a store. OneStore: all hosts 
 store, because that is where tokens are compared.
 """
 
-from __future__ import annotations
-
 from itertools import product
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests the stable formats of durations, versions and snapshots."""
 
-from __future__ import annotations
-
 import hashlib
 
 import pytest

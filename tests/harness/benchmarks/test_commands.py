@@ -3,8 +3,6 @@
 Benchmarks that plot are imported inside their tests, because `make test` does not install matplotlib.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

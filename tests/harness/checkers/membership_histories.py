@@ -1,7 +1,5 @@
 """Valid and invalid membership histories, for the Python checkers and Porcupine."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from attrs import evolve

@@ -1,7 +1,5 @@
 """The checker of idempotent calls, on histories with one defect each."""
 
-from __future__ import annotations
-
 import pytest
 
 from harness.checkers.appends import check_appends

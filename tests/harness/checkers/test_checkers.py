@@ -1,7 +1,5 @@
 """Tests that each checker accepts valid histories, catches seeded bugs and reports empty ones as not exercised."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

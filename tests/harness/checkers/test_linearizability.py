@@ -1,7 +1,5 @@
 """Tests the linearizability checker against brute force, and on simulated services with seeded bugs."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """The checkers of CP membership accept correct histories and reject each kind of anomaly."""
 
-from __future__ import annotations
-
 import pytest
 from attrs import evolve
 

@@ -1,7 +1,5 @@
 """Tests the convergence checker, the measurement of duplicate owners, and the chart of table versions."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Porcupine agrees with the Python checkers on good and bad histories, and exposes a checker that is wrong."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from random import Random
 

@@ -1,7 +1,5 @@
 """Tests the checker of lost and repeated writes against a model of a counter."""
 
-from __future__ import annotations
-
 import pytest
 from attrs import evolve
 from hypothesis import given

@@ -1,7 +1,5 @@
 """Tests that the process supervisor reports every unexpected exit, and no requested one."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

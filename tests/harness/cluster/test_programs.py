@@ -1,7 +1,5 @@
 """Tests that a missing program causes a reported skip locally, and a failure in CI."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

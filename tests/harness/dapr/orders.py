@@ -1,7 +1,5 @@
 """Builds Dapr placement orders for tests."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from callboard.server.dapr.generated.placement_pb2 import Host, PlacementOrder

@@ -1,7 +1,5 @@
 """Tests that the placement order checkers accept valid sequences and catch a seeded fault for each rule."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import pytest

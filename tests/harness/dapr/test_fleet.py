@@ -1,7 +1,5 @@
 """Tests that benchmark sidecars use the real protocol and converge only on complete tables."""
 
-from __future__ import annotations
-
 import pytest
 
 from harness.cluster.processes import DEADLINE_S

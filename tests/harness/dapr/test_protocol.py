@@ -3,8 +3,6 @@
 The simulator and tests/server/dapr/test_real_replicas.py run them against a correct server.
 """
 
-from __future__ import annotations
-
 from random import Random
 
 from harness.dapr.events import (

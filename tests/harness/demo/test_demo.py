@@ -1,7 +1,5 @@
 """Tests the demo's checks with results that must fail. tests/harness/traces/test_traces.py runs the demo."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Writes the files of a finished fault run."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests how the fault suite loads a user's application, and judges and reports its result."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

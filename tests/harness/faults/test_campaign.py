@@ -1,7 +1,5 @@
 """Tests the options and summaries of fault campaigns."""
 
-from __future__ import annotations
-
 import argparse
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests link faults through a real toxiproxy server."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import closing, suppress

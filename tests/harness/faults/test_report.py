@@ -1,7 +1,5 @@
 """Tests the fault suite's reports, on the terminal and as HTML."""
 
-from __future__ import annotations
-
 import re
 from html.parser import HTMLParser
 from pathlib import Path

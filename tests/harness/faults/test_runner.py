@@ -1,7 +1,5 @@
 """Tests how the fault runner injects faults, and how it decides whether a run has passed."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import AsyncExitStack

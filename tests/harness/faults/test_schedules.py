@@ -1,7 +1,5 @@
 """Tests stored and generated fault schedules, and their validation."""
 
-from __future__ import annotations
-
 import argparse
 import json
 from itertools import pairwise

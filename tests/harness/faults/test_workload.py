@@ -1,7 +1,5 @@
 """Tests that the fault suite's callers, actors and disks record events accurately."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -1,7 +1,5 @@
 """Runs every case against the Python host, with and without a seeded bug. Cases mostly wait, so they run together."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import sys

@@ -1,7 +1,5 @@
 """Tests the runner with programs that do not start, hang, fork, send garbage or stall."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """Tests that tla/check checks exactly the requested model, or fails."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Tests the shell scripts with only the programs and options that macOS also has."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

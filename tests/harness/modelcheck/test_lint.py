@@ -1,7 +1,5 @@
 """Tests the TLA+ linter, which catches processes that read each other's state without a message."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

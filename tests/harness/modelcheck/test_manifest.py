@@ -1,7 +1,5 @@
 """Tests that manifest errors name the file, entry and field in one line."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from pathlib import Path

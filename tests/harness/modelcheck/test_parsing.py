@@ -1,7 +1,5 @@
 """Tests parsing of TLC messages, values and configurations, and the evaluation of results."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import attrs

@@ -1,7 +1,5 @@
 """Tests the model check runner end to end, with TLC and a small test specification."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

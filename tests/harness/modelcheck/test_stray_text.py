@@ -1,7 +1,5 @@
 """Tests that neither tla/check nor the runner lets TLC stop reading in the middle of a configuration."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Tests the error messages for a missing Java or TLC."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

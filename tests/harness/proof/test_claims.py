@@ -1,7 +1,5 @@
 """Tests that the prover never proves what TLC refutes or rejects, using easily misread TLA+ modules."""
 
-from __future__ import annotations
-
 import re
 import threading
 from collections.abc import Mapping

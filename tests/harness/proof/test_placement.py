@@ -1,7 +1,5 @@
 """Tests that Placement.smt2 has the same actions as Placement.tla, and fails if a rule is dropped."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """Tests that the prover interprets modules as TLC does, and fails if a rule is dropped."""
 
-from __future__ import annotations
-
 import pytest
 
 from harness.modelcheck.graph import build_state_graph

@@ -1,7 +1,5 @@
 """Tests what a campaign stores and prints."""
 
-from __future__ import annotations
-
 import pytest
 
 from harness.checkers import linearizability

@@ -4,8 +4,6 @@ Any code change alters what a seed does, so a test tries the seed in seeds.json 
 RECORD_SEEDS=1 and without `-n`, the tests update that file.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Tests the lint rule that forbids importing a test module."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """`make test` runs its stages concurrently, and reports the tests that it excludes."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """`make verify` reports every part truthfully, and its commands are valid at every size."""
 
-from __future__ import annotations
-
 import shlex
 import sys
 import tomllib

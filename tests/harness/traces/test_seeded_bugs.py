@@ -1,7 +1,5 @@
 """Tests that trace validation catches seeded bugs."""
 
-from __future__ import annotations
-
 import pytest
 
 from harness.seeded_bugs import BUGS

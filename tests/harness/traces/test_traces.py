@@ -1,7 +1,5 @@
 """Tests that TLC accepts the implementation's traces and rejects invalid ones."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that invalid actor classes and addresses are rejected before a host starts."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import inspect
@@ -9,7 +7,7 @@ from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import attrs
 import pydantic
@@ -25,11 +23,15 @@ from callboard.host import (
     ReminderSettings,
     RuntimeLimits,
     method,
+    owned,
     persistent,
     run,
 )
 from callboard.host.actor.definition import ActorType
 from callboard.testing import ActorTestCluster
+
+if TYPE_CHECKING:
+    from asyncpg import Pool
 
 
 class Account(Actor):
@@ -106,7 +108,7 @@ def make_class_with_local_type() -> type[Actor]:
 
     class Local(Actor):
         @method
-        async def put(self, hidden: Hidden) -> None: ...
+        async def put(self, hidden: "Hidden") -> None: ...  # noqa: UP037
 
     return Local
 
@@ -119,8 +121,8 @@ def make_class_with_local_type() -> type[Actor]:
             r"two actor classes are named Account: .*\.Account and .*crm.*Account; give",
         ),
         ([Forgot], r"^Forgot\.owner overrides a method and needs @method too$"),
-        ([Many], r"^Many\.add: `\*skus: 'str'` cannot be passed by name$"),
-        ([Nameless], r"^Nameless\.add: `sku: 'str'` cannot be passed by name$"),
+        ([Many], r"^Many\.add: `\*skus: str` cannot be passed by name$"),
+        ([Nameless], r"^Nameless\.add: `sku: str` cannot be passed by name$"),
         ([Static], r"^Static\.add is a static or class method: @method requires an instance method$"),
         ([Selfless], r"^Selfless\.add has no parameter `self`$"),
         ([Abstract], r"^Abstract is abstract and cannot be instantiated: it lacks add$"),
@@ -331,15 +333,18 @@ def test_startup_failure_exits_with_one_line_error() -> None:
 
 def test_unused_annotations_are_not_evaluated() -> None:
     """Annotations outside `@method` may use names that are imported only for type checking."""
-    source = """
-class Job(Actor):
-    pool: Pool
-    def __init__(self, pool: Pool | None = None) -> None: ...
-    async def on_deactivate(self, reason: Reason) -> None: ...
-"""
-    names: dict[str, Any] = {"Actor": Actor}
-    exec(compile(source, "job.py", "exec", dont_inherit=True), names)  # noqa: S102
-    assert ActorType.from_class(names["Job"]).name == "Job"
+
+    class Job(Actor):
+        pool: Pool
+
+        def __init__(self, pool: Pool | None = None) -> None: ...
+
+        async def on_deactivate(self, reason: Pool) -> None: ...
+
+    @owned("Feed", keys=["news"])
+    async def follow(key: Pool) -> None: ...
+
+    assert [ActorType.from_class(each).name for each in (Job, follow)] == ["Job", "Feed"]
 
 
 async def test_state_declared_in_init_is_rejected() -> None:

@@ -1,7 +1,5 @@
 """Tests the count that tells whether anything still refers to a copy of the state."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum

@@ -1,6 +1,6 @@
 """Tests that persistent attributes load before the first turn, and are saved or rolled back after each turn."""
 
-from __future__ import annotations
+from __future__ import annotations  # applications may still have string annotations
 
 import asyncio
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Tests actor-to-actor, cancelled, streaming, interleaving and oversized calls."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Tests that an actor's exception reaches the caller with its class, message, attributes and traceback."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import pickle

@@ -1,7 +1,5 @@
 """Refusing an argument takes little more memory than the one encoding that measures it."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Tests the limits on a client's owner hints and connections."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

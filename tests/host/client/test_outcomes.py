@@ -4,8 +4,6 @@ Local calls, remote calls and `callboard.testing` must raise the same error, and
 the method did not start.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager

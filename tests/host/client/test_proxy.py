@@ -1,7 +1,5 @@
 """Tests actor references."""
 
-from __future__ import annotations
-
 import copy
 from dataclasses import asdict, dataclass
 from typing import Annotated, Any

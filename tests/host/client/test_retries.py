@@ -1,7 +1,5 @@
 """Tests what a client logs while it retries a call."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests the host's settings and the durations derived from them."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """A release of pydantic that callboard cannot read must be rejected, or checks of saved state would be skipped."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

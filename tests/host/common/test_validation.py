@@ -1,7 +1,5 @@
 """Tests the validation of names and addresses."""
 
-from __future__ import annotations
-
 import pytest
 
 from callboard.host import HostSettings

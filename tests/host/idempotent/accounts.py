@@ -1,7 +1,5 @@
 """An actor with idempotent and read-only methods, and a store that counts and fails its operations."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable

@@ -1,7 +1,5 @@
 """The workload of the simulator and the fault suite, as an application would run it under `check_workload`."""
 
-from __future__ import annotations
-
 from callboard.testing import Workload
 from harness.checkers.appends import check_appends
 from harness.checkers.history import Recorder

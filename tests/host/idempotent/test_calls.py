@@ -1,7 +1,5 @@
 """Keys, answers and declarations of idempotent methods."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import dataclass

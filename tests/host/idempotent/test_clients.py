@@ -1,7 +1,5 @@
 """Each kind of client repeats a call and sends a caller's key, over real connections."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 

@@ -1,7 +1,5 @@
 """How long receipts last, and when they must be read."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Idempotent calls through failures of hosts, connections and the store."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing
 

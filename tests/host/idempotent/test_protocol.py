@@ -1,7 +1,5 @@
 """The formats of "Idempotent calls" in spec/protocol.md, as another client or release sees them."""
 
-from __future__ import annotations
-
 import asyncio
 
 import msgspec

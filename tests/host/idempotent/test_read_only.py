@@ -1,7 +1,5 @@
 """Methods that store nothing, and that the client repeats without a receipt."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing
 from typing import Any

@@ -1,7 +1,5 @@
 """A host of 1.1.1 rejects a key, and loses no receipt."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

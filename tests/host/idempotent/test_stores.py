@@ -1,7 +1,5 @@
 """Receipts in each store: deletions, `forget_unused`, and whole calls."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Idempotent methods that delete their actor, end its activation, or are part of a call cycle."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Runs the workload of `answers` under seeded faults."""
 
-from __future__ import annotations
-
 import pytest
 
 from callboard.testing import check_workload

@@ -3,8 +3,6 @@
 Reentrant and interleaving calls reach the actor on its former host. All other calls wait on its new host.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Callable

@@ -1,7 +1,5 @@
 """Counts the store accesses of messages and reminders that wait for one actor."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from typing import Any, ClassVar

@@ -1,7 +1,5 @@
 """Tests that reminders and owned keys keep running, and that repeated failures are reported to operators."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

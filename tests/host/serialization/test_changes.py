@@ -1,7 +1,5 @@
 """Tests the check of a value's changed parts. tests/properties/optimizations/saves.py generates more cases."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

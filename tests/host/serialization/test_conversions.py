@@ -1,7 +1,5 @@
 """Tests that an argument or result whose class differs from its annotation keeps its content or is rejected."""
 
-from __future__ import annotations
-
 import re
 from collections import OrderedDict
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """Tests that the fast check `Codec.is_exact` accepts ordinary values, and none that a round trip would reject."""
 
-from __future__ import annotations
-
 import copy
 from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Iterator

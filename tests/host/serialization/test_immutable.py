@@ -1,7 +1,5 @@
 """Tests that an immutable state is not encoded to detect changes, and that no write is lost to this."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta, tzinfo

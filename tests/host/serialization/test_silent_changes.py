@@ -1,7 +1,5 @@
 """Values and class changes that could alter data unnoticed either work or are rejected."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, make_dataclass
 from datetime import datetime
 from enum import Enum, Flag, StrEnum, auto

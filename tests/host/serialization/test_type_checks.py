@@ -4,7 +4,7 @@ Rejection happens at registration or, if it depends on the value, on save or sen
 covers generated classes.
 """
 
-from __future__ import annotations
+from __future__ import annotations  # applications may still have string annotations
 
 import enum
 import math

@@ -1,7 +1,5 @@
 """Opens, queries and pauses the databases of the SQL stores."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Checks, after a store scenario, that a reused actor id keeps its data when unused rows are cleaned up."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from attrs import evolve

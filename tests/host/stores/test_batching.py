@@ -1,7 +1,5 @@
 """Tests `Batcher` with a fake database. test_stores.py covers it with real databases."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from pathlib import Path

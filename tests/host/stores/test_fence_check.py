@@ -1,7 +1,5 @@
 """Tests that `fence_check` fails a stale owner's transaction, and blocks other hosts until a transaction ends."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Tests `PostgresStore` under the restrictions of hosted databases, imitated on a local server."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import socket

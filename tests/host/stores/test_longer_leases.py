@@ -1,7 +1,5 @@
 """Tests lengthening a lease while hosts serve: the store records it first, and new owners wait for all of it."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from fractions import Fraction

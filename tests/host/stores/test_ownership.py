@@ -1,7 +1,5 @@
 """Tests StoreHasOneCluster with successive and concurrent clusters that use one state store."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import datetime, timedelta
 

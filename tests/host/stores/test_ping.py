@@ -1,7 +1,5 @@
 """Tests that a ping distinguishes a broken store connection from a lock held by the application."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Tests FencingHasNoBypass when a namespace changes its policy while a host with the old policy keeps running."""
 
-from __future__ import annotations
-
 import pytest
 from attrs import evolve
 from hypothesis import example, given

@@ -1,7 +1,5 @@
 """A password in a form that cannot work is refused with the cause, and without showing it."""
 
-from __future__ import annotations
-
 import traceback
 from codecs import BOM_UTF8
 from collections.abc import Iterator

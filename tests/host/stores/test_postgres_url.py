@@ -1,7 +1,5 @@
 """Tests that database URLs are parsed unambiguously, and that the password is sent only to the server."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import struct

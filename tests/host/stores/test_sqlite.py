@@ -1,7 +1,5 @@
 """Tests `SqliteStore` with damaged, deleted and mounted files, files of 1.x, and other versions of SQLite."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -1,7 +1,5 @@
 """Tests that no commit can coincide with a host's checkpoint, as SQLite's WAL-reset bug requires."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import AsyncExitStack, closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that an actor reloads state that may differ from the store."""
 
-from __future__ import annotations
-
 import pytest
 
 from callboard.host import ActorFailedError

@@ -1,7 +1,5 @@
 """Shows the commits and protocol steps of a simulated cluster to the checks in lemmas.py."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from unittest.mock import patch

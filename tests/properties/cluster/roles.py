@@ -1,7 +1,5 @@
 """Resolves the roles that steps name, such as "leader" or "awaited host", to the processes that have them now."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from callboard.testing.virtual_time import Process

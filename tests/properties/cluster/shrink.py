@@ -4,8 +4,6 @@ Hypothesis's shrinker expects to try thousands of examples, but a cluster takes 
 steps needs a few dozen (delta debugging: Zeller and Hildebrandt, 2002), and shows that the printed steps reproduce.
 """
 
-from __future__ import annotations
-
 import ast
 import inspect
 import re

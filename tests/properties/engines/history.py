@@ -4,8 +4,6 @@ Membership is a state machine over an engine's log, so `LinearizableMembership`,
 `ReplicaAgreement` follow from these rules.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 
 from callboard.consensus.interface import ApplyResult, NotApplied

@@ -4,8 +4,6 @@ A wrong vote, acknowledgement or commit loses data only if just the right faults
 itself, and name the guarantee that depends on it.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 from callboard.consensus.pysyncobj_engine import codec, snapshots

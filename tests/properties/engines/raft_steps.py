@@ -4,8 +4,6 @@ Timeouts and pre-votes keep a running group away from most of Raft's hard cases,
 This walk has no event loop. It starts elections at will, and ends each exchange of messages at a random point.
 """
 
-from __future__ import annotations
-
 import errno
 import itertools
 from collections import deque

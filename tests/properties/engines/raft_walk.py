@@ -1,7 +1,5 @@
 """A random walk over the embedded engine, with network, disk and process faults, and a lost disk."""
 
-from __future__ import annotations
-
 import errno
 from random import Random
 

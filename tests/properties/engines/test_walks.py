@@ -1,7 +1,5 @@
 """Runs the walks over both engines, and checks that they catch their seeded bugs."""
 
-from __future__ import annotations
-
 import pytest
 
 from harness.checkers.violation import PropertyViolation

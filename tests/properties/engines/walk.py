@@ -1,7 +1,5 @@
 """The part of the engines' walks that does not depend on the engine: clients, process faults and recovery."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 

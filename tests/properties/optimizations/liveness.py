@@ -1,7 +1,5 @@
 """Compares failure detection, which looks only at the ends of ordered dicts, with a check of every host."""
 
-from __future__ import annotations
-
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 

@@ -1,7 +1,5 @@
 """A base for state machines whose subject needs a running event loop."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Lists the state machines that compare an optimization with its plain version."""
 
-from __future__ import annotations
-
 from hypothesis.stateful import RuleBasedStateMachine
 
 from tests.properties.optimizations.liveness import LivenessMachine

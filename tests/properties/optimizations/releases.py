@@ -1,7 +1,5 @@
 """Compares the leader's slot index, clear slots and cached grants with a scan of all slots."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from copy import deepcopy

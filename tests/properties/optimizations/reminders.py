@@ -1,7 +1,5 @@
 """Compares `ReminderQueue`, a heap with lazy deletion and one timer, with a search of a dict."""
 
-from __future__ import annotations
-
 from hypothesis import strategies as st
 from hypothesis.stateful import invariant, rule
 

@@ -1,7 +1,5 @@
 """Compares a host's reports, which are deltas of merged spans sent in parts, with a copy of what it holds."""
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 from hypothesis import strategies as st

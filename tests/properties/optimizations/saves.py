@@ -1,7 +1,5 @@
 """Compares the check before a save, which skips exact and unchanged parts, with a round trip of the whole state."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 from dataclasses import dataclass, field
 from types import SimpleNamespace

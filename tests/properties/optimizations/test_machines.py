@@ -1,7 +1,5 @@
 """Runs the machines in this directory, and checks that each catches its seeded bug."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis.stateful import run_state_machine_as_test
 

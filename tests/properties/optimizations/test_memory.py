@@ -1,7 +1,5 @@
 """Outdated entries do not accumulate. A comparison of results cannot show that."""
 
-from __future__ import annotations
-
 from tests.properties.optimizations.reminders import ReminderMachine
 from tests.properties.optimizations.watches import WatchMachine
 

@@ -1,7 +1,5 @@
 """Compares `TickTimer`, which keeps an earlier timer, with a timer that is replaced for each new deadline."""
 
-from __future__ import annotations
-
 import asyncio
 
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Compares `TimerQueue` with one timer of the event loop for each timeout."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 

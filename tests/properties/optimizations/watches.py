@@ -1,7 +1,5 @@
 """Compares a watch, which shares encoded deltas that are computed in chunks, with a copy of the whole table."""
 
-from __future__ import annotations
-
 from attrs import evolve
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, rule

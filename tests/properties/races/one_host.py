@@ -1,7 +1,5 @@
 """Base for the race machines of one host's runtime."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from typing import Any, ClassVar, cast

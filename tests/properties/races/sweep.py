@@ -10,8 +10,6 @@ New awaits in the adapter are covered without any change here. Each trial requir
 - every operation works again after the adapter's timers have fired.
 """
 
-from __future__ import annotations
-
 import asyncio
 import types
 from abc import ABC, abstractmethod

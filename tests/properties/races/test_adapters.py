@@ -1,7 +1,5 @@
 """Sweeps of the gRPC transport, the etcd client and both consensus engines. See sweep.py."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import AsyncExitStack, aclosing, closing

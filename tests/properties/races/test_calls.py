@@ -1,7 +1,5 @@
 """Race tests for a real client and its call streams, with scripted host responses."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Iterator

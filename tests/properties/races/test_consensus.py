@@ -1,7 +1,5 @@
 """Race tests for consensus engine components with late, duplicate and missing responses."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import nullcontext
 from functools import partial

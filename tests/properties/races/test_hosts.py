@@ -1,7 +1,5 @@
 """Race tests for hosts in one process that start and stop in any order."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from functools import partial

@@ -1,7 +1,5 @@
 """Race tests for real replicas with reordered proposals, leader changes and slow or broken streams."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Iterator

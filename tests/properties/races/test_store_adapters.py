@@ -1,7 +1,5 @@
 """Sweeps of the SQLite and PostgreSQL stores. See sweep.py."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from contextlib import AsyncExitStack, closing

@@ -1,7 +1,5 @@
 """Every streaming method of a replica, with requests that are accepted, rejected, malformed or abandoned."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import closing

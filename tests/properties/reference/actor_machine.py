@@ -4,8 +4,6 @@ The test acts as the leader (`tests.support.single_host`) and the callers. After
 calls must match the model.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from fractions import Fraction

@@ -4,8 +4,6 @@ The model leader tracks only members and deregistrations. After faults stop, the
 (`Convergence`).
 """
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """Runs the drain policy and the replicated state while hosts fail, recover and fail again."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from hypothesis import settings

@@ -3,8 +3,6 @@
 It is a plain seeded test. Hypothesis could shrink neither a seed nor the thousands of messages of one walk.
 """
 
-from __future__ import annotations
-
 from random import Random
 
 from spec.model.exclusive import EventuallyServed

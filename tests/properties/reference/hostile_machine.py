@@ -5,8 +5,6 @@ repeats what the leader has sent. A step sends it once for each of its fields, a
 the boundary value in that place.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

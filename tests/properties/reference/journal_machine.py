@@ -1,7 +1,5 @@
 """Compares the Raft journal with a list, with several changes before each write and repeated crashes."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """The actors that run the steps of a plan. Each tells its `Audit` what it does, in the same step."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
 from contextlib import aclosing, contextmanager, suppress

@@ -1,7 +1,5 @@
 """Checks the commits, reads, results and errors of one ledger against `spec.model.turns`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Collection, Sequence

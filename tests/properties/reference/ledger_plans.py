@@ -1,7 +1,5 @@
 """Generates the plans that `ledger.play` runs: concurrent calls with their steps, faults, moves and crashes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 

@@ -6,8 +6,6 @@ LinearizableMembership (each response matches the model at its log position) and
 the same state).
 """
 
-from __future__ import annotations
-
 import hashlib
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Runs two `owned` functions with the same key names, while their key lists and hosts keep changing."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 

@@ -6,8 +6,6 @@ changed, the test falls back to a full search. To record all examples again, run
     python -m tests.properties.reference.recorded_examples
 """
 
-from __future__ import annotations
-
 import json
 import time
 from pathlib import Path

@@ -4,8 +4,6 @@ Like real hosts, the hosts report the store's ownership record and write the one
 every fencing token ever granted is retried, as a stale host would.
 """
 
-from __future__ import annotations
-
 from collections.abc import Coroutine
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Runs `DrainMachine`, and shows that it can fail."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.properties.reference.drain_machine import DrainMachine

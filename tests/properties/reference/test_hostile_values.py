@@ -1,7 +1,5 @@
 """Runs `HostileMachine`, and shows that it can fail."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.properties.reference.hostile_machine import HostileMachine

@@ -1,7 +1,5 @@
 """Runs `JournalMachine`, and shows that it can fail."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.properties.reference.journal_machine import JournalMachine

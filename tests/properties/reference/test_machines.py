@@ -4,8 +4,6 @@ A failure prints the steps that lead to it, and `@reproduce_failure(...)`; the s
 output (`--hypothesis-seed`).
 """
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import settings
 

@@ -1,7 +1,5 @@
 """Compares rings and lease deadlines with their stateless reference models."""
 
-from __future__ import annotations
-
 from fractions import Fraction
 
 import pytest

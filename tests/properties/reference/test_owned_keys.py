@@ -1,7 +1,5 @@
 """Runs `OwnedMachine`, and shows that it can fail."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.properties.reference.owned_machine import OwnedMachine

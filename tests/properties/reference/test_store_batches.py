@@ -4,8 +4,6 @@ Actors differ in only their namespace, type or id, and namespaces are in differe
 omits part of a key, or reuses a value from another request of its batch, therefore gives a different result.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from copy import deepcopy

@@ -1,7 +1,5 @@
 """Runs `TlsMachine`, and shows that it can fail."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.properties.reference.tls_machine import TlsMachine

@@ -1,7 +1,5 @@
 """Changes a running process's TLS files one at a time, and checks which of them it uses."""
 
-from __future__ import annotations
-
 import os
 from contextlib import ExitStack
 from itertools import count

@@ -1,7 +1,5 @@
 """Tests operator changes to a real replica through the CLI and the admin service."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Tests moving a cluster to a new group of replicas while its hosts keep their slots."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that backups restore across engines, above every version and fencing token that hosts may have seen."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

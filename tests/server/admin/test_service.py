@@ -1,7 +1,5 @@
 """Tests the size limits of the admin service."""
 
-from __future__ import annotations
-
 import pytest
 
 from callboard.protos.generated import admin_pb2

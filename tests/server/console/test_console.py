@@ -1,7 +1,5 @@
 """Tests the web console in a browser and over HTTP, including access control."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

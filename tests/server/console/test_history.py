@@ -1,7 +1,5 @@
 """Tests the limits on the console's history and cache."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

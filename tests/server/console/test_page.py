@@ -1,7 +1,5 @@
 """Tests that the console's page stays true and usable through failures, awkward names, TLS and sidecars."""
 
-from __future__ import annotations
-
 import shlex
 from pathlib import Path
 from typing import Any

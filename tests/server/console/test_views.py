@@ -1,7 +1,5 @@
 """Tests a replica's console views, metrics, member lists and status messages."""
 
-from __future__ import annotations
-
 import json
 from contextlib import nullcontext
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests simulated old and new sidecars against real replicas."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from random import Random

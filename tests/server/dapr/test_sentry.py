@@ -1,7 +1,5 @@
 """Tests obtaining certificates from a fake Sentry that serves the same RPC over TLS with an Ed25519 key."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import socket

@@ -1,7 +1,5 @@
 """Tests the Dapr placement service: orders, status codes, error messages and isolation of bad streams."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

@@ -1,7 +1,5 @@
 """Tests the limit on concurrent writes to sidecars."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Tables stay below gRPC's default limit of 4 MiB, which sidecars do not raise."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 

@@ -1,7 +1,5 @@
 """Tests that a crash loop, which leaves every slot of every type waiting, costs the replicas little."""
 
-from __future__ import annotations
-
 import cProfile
 import json
 import pstats

@@ -1,7 +1,5 @@
 """Tests which lost hosts count as replaced, and what `doctor` and the alerts make of them."""
 
-from __future__ import annotations
-
 import json
 import re
 import time

@@ -1,7 +1,5 @@
 """A host's messages are bounded, and cannot close the streams of other hosts or impersonate them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress

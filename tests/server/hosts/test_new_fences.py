@@ -1,7 +1,5 @@
 """Tests that hosts get new fencing tokens after all leases expire together, even with scattered slots or a restore."""
 
-from __future__ import annotations
-
 import pytest
 
 from callboard.core.state.slot_records import slot_of

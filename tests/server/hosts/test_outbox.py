@@ -1,7 +1,5 @@
 """An outbox starts writes immediately, and otherwise behaves like a writer task."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import cast
 

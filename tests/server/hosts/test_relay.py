@@ -1,7 +1,5 @@
 """Tests relaying of host streams to the leader."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any, cast
 

@@ -1,7 +1,5 @@
 """Tests that hosts spread over the replicas, and open few connections when they fail over."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """Tests the leader's monitor of state stores. tests/host/stores/test_copies.py tests it with real databases."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

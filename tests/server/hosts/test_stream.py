@@ -1,7 +1,5 @@
 """Tests both sides of the host protocol over gRPC with a real replica."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Tests how a leader's epoch starts and ends."""
 
-from __future__ import annotations
-
 from unittest.mock import AsyncMock, Mock
 
 import pytest

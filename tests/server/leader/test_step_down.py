@@ -1,7 +1,5 @@
 """Tests that an unfit leader steps down and reports why. The fault matrix measures the cost on the Raft engine."""
 
-from __future__ import annotations
-
 import asyncio
 import datetime as dt
 import time

@@ -1,7 +1,5 @@
 """Tests that the leader raises the feature level only when all replicas support it, using a fictitious level."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Replicated state of one `barrier` namespace, for tests that drive the protocol without a server."""
 
-from __future__ import annotations
-
 from callboard.core.dapr.events import BatchCommitted, ProposeBatch, Started
 from callboard.core.state import membership
 from callboard.core.state.commands import Command, CommitBatch, CreateNamespace, Removal, Request, StartEpoch

@@ -4,8 +4,6 @@
 (harness/checkers/rounds.py). It checks every step and raises `PropertyViolation` on a violation.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Mapping
 

@@ -4,8 +4,6 @@ To test an engine, subclass `Cluster` to run its replicas, and subclass `EngineC
 a `cluster` fixture. Tests that need a capability missing from `Cluster.abilities`, such as durability, are skipped.
 """
 
-from __future__ import annotations
-
 import abc
 import asyncio
 import enum

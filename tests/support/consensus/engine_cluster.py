@@ -1,7 +1,5 @@
 """Clusters of the embedded engine without servers: real engines on virtual time, simulated TCP and simulated disks."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Sequence
 from functools import partial

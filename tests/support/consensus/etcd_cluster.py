@@ -1,7 +1,5 @@
 """Clusters of the etcd engine without servers: real engines on virtual time, against a model of etcd."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from random import Random
 

@@ -4,8 +4,6 @@ All members share one `Store`, which stands for etcd's committed state. A member
 while it belongs to a quorum. It answers serializable reads and watches from what it has applied.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """In-process replicas of the etcd engine, each with its own breakable link to a real etcd cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Callable, Sequence

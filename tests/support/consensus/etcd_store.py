@@ -1,7 +1,5 @@
 """An in-memory model of etcd's key space: transactions, leases and history. test_model.py compares it with etcd."""
 
-from __future__ import annotations
-
 import operator
 from bisect import bisect_left
 

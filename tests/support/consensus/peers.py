@@ -1,7 +1,5 @@
 """A group of the embedded engine's peer transports, without Raft."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 import struct

@@ -1,7 +1,5 @@
 """Clusters of simulated replica processes, and random walks that inject faults into them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Sequence
 from contextlib import contextmanager

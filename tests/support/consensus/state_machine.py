@@ -1,7 +1,5 @@
 """A deterministic state machine for engine tests that records every command in order."""
 
-from __future__ import annotations
-
 import json
 
 from attrs import define, field

@@ -1,7 +1,5 @@
 """Checks a `ProtocolNetwork` for safety at every step, and for liveness after faults stop."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from callboard.core.hosts.host import HostPhase, HostProtocol

@@ -14,8 +14,6 @@ are the defaults of a new namespace. Each line of the output begins with the tim
     wait 500                    500 milliseconds pass
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable
 from typing import Any

@@ -1,7 +1,5 @@
 """Base for server race machines: real replicas whose engine and transport operations can be suspended."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from functools import partial

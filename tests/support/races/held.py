@@ -3,8 +3,6 @@
 All three wrap real implementations and share one `Gate`. An operation passes immediately unless its kind is `held`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import Awaitable, Callable, Iterator, Sequence

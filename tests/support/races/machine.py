@@ -8,8 +8,6 @@ No exception may reach the event loop or the log, and stopped code must leak no 
 entry. Before stopping, `check_reuse` reuses the same ids and connections.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import logging

@@ -1,7 +1,5 @@
 """Extends the leak check to locks, and to collections whose length is their bound."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

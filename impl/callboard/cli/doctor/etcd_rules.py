@@ -1,7 +1,5 @@
 """Diagnostic rules for the etcd that keeps the replicas' log."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Diagnostic rules for a fleet that has outgrown its lease, its slots or one machine. The numbers are the guide's."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 

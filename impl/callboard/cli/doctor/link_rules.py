@@ -1,7 +1,5 @@
 """Rules that explain missing links between replicas, by the reason codes that the replicas report."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from callboard.cli.doctor.reports import (

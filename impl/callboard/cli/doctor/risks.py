@@ -3,8 +3,6 @@
 A risk does not change the exit code. Nothing has failed, and most distributions ship an affected SQLite.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 from callboard.cli.doctor.etcd_rules import list_etcd_risks

@@ -1,7 +1,5 @@
 """The verdict of `callboard doctor`: whether the cluster serves, what was not examined, and what happened earlier."""
 
-from __future__ import annotations
-
 from callboard.cli.doctor.host_rules import describe_rejections, describe_symptom
 from callboard.cli.doctor.link_rules import check_separate_clusters
 from callboard.cli.doctor.reports import (

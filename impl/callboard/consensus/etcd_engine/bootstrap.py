@@ -1,7 +1,5 @@
 """Joins or creates the cluster under an etcd prefix."""
 
-from __future__ import annotations
-
 import uuid
 
 from callboard.consensus.etcd_engine.client import (

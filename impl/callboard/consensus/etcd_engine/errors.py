@@ -1,7 +1,5 @@
 """Errors raised by the etcd client."""
 
-from __future__ import annotations
-
 
 class EtcdError(Exception):
     """Base class for etcd client errors.

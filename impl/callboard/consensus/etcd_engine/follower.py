@@ -1,7 +1,5 @@
 """Applies the log in etcd to the state machine: a snapshot, the entries after it, then new ones from a watch."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Sequence

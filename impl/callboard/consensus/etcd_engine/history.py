@@ -3,8 +3,6 @@
 A replica that cannot compact keeps running and reports it, since etcd may compact by itself.
 """
 
-from __future__ import annotations
-
 import logging
 
 from callboard.consensus.etcd_engine.client import EtcdClient

@@ -11,8 +11,6 @@
 =====================================  ============================================================================
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Iterator

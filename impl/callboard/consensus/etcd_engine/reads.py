@@ -3,8 +3,6 @@
 Concurrent callers share one read. `wait` always joins the *next* read, so that it starts after the call did.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from callboard.consensus.etcd_engine.client import EtcdClient, read

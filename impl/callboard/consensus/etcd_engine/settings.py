@@ -1,7 +1,5 @@
 """Builds the etcd engine from its options."""
 
-from __future__ import annotations
-
 from typing import Any, override
 
 from attrs import frozen

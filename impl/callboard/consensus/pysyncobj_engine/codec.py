@@ -4,8 +4,6 @@ These replace the library's pickled dictionaries. A payload cannot reference a c
 one of the records below, with all values in range, or raises `BadMessage`.
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

@@ -6,8 +6,6 @@ A leader cannot tell whether only its own links are slow. So it keeps leading af
 campaigns only if a majority answers its ping quickly.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Runs one replica's `Core` in an event loop, and gives it the data directory and the links to the other replicas."""
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import logging

@@ -1,7 +1,5 @@
 """The engine's randomness, disk and network, which simulations replace."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Options for the embedded engine and its Raft core."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from attrs import field, frozen

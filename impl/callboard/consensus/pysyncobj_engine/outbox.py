@@ -1,7 +1,5 @@
 """Holds messages back until the journal is synced."""
 
-from __future__ import annotations
-
 from attrs import define, field
 
 from callboard.consensus.pysyncobj_engine import codec

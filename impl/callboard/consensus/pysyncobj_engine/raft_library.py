@@ -5,8 +5,6 @@
 DEFECTS.md.
 """
 
-from __future__ import annotations
-
 import random
 import zlib
 from collections.abc import Callable

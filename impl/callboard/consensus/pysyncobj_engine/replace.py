@@ -34,8 +34,6 @@ and R' its replacement, and assume that at most a minority of the group was lost
 If a majority of directories is lost, the survivors cannot elect a leader. Restore a backup into a new group instead.
 """
 
-from __future__ import annotations
-
 import zlib
 from pathlib import Path
 

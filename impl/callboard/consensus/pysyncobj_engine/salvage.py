@@ -4,8 +4,6 @@ The result is a backup, and not a group of one replica as with etcd's `--force-n
 generation, so versions and fencing tokens stay unique even if the lost replicas were only partitioned.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from callboard.consensus.common import apply_safely

@@ -1,7 +1,5 @@
 """Builds the embedded engine from the settings of a replica."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 from typing import Any, ClassVar, override

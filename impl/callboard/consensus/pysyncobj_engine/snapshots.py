@@ -6,8 +6,6 @@ SHA-256 of all preceding bytes. Followers receive the same bytes.
 A snapshot takes effect only once the journal names it as its base (see `journal`).
 """
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import struct

@@ -3,8 +3,6 @@
 harness/traces/README.md lists the events.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Callable
 

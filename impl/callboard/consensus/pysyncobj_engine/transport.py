@@ -9,8 +9,6 @@ An empty payload is a keepalive. An oversized frame, a bad checksum or a read ti
 reconnects.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import ssl

@@ -10,8 +10,6 @@ the host inserted last wins, in Go's random map order, so two sidecars may disag
 name by code point always wins.
 """
 
-from __future__ import annotations
-
 import hashlib
 from bisect import bisect_left
 from collections.abc import Iterable

@@ -12,8 +12,6 @@ Times are in probe periods (`probe_period_ms`, one second by default). The evide
 decisions are replicated.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 

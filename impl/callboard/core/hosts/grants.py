@@ -1,7 +1,5 @@
 """Tracks the grants that one incarnation holds, and which slots are admitting or draining."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from attrs import define, field

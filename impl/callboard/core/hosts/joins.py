@@ -1,7 +1,5 @@
 """The hosts that wait for the leader to commit their membership."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Mapping
 from itertools import islice
 

@@ -22,8 +22,6 @@ Times are milliseconds on the local monotonic clock. The functions after `comput
 timeouts from the lease. They affect how soon the cluster recovers, but not its safety.
 """
 
-from __future__ import annotations
-
 from attrs import frozen
 
 from callboard.core.state.slot_records import PARTS_PER_MILLION, HandoffSettings

@@ -8,8 +8,6 @@ inherited by another cluster, and a cluster that was restored from ours may be a
 startup, so a process can start while it reaches only one replica.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 ADOPTION_ADDRESSES_MIN = 3

@@ -6,8 +6,6 @@ relayed message, and is never a target. A replica redirects what exceeds its sha
 The replicas choose the target, because only they know the counts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 EXCESS_HOSTS_MAX = 10

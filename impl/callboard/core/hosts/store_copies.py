@@ -8,8 +8,6 @@ to a copy, as by DNS. `CopyDetector` reports that once two locations have overla
 explain. It stops no host, because only an operator knows which side is right.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 from attrs import frozen

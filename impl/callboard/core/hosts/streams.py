@@ -4,8 +4,6 @@ The leader listens only to an incarnation's newest connection. Hosts number thei
 the log would cost a command for each reconnect.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 from attrs import define, evolve, field

@@ -8,8 +8,6 @@ Actor types with identical changes are grouped, and consecutive slots are merged
 all slots, tables are compared in chunks and hashed as packed arrays.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Translates effects of hosts and leaders into specification steps, for `callboard.core.state.tracing`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from callboard.core.hosts.host_events import (

@@ -9,8 +9,6 @@ To hosts, a move looks like a leader change. It is safe for the same reason: onl
    group must restore it as a backup, in a new generation.
 """
 
-from __future__ import annotations
-
 from attrs import evolve
 
 from callboard.core.state.commands import (

@@ -4,8 +4,6 @@ Descriptions of hosts keep their unknown fields. Replicas of different versions 
 new informational field needs no feature level.
 """
 
-from __future__ import annotations
-
 import re
 from enum import StrEnum
 

@@ -3,8 +3,6 @@
 `membership.apply` calls these handlers. Each returns the new state and a result. A rejected command changes nothing.
 """
 
-from __future__ import annotations
-
 from attrs import evolve
 
 from callboard.core.state.commands import CommitBatch, CreateNamespace, encoded_bytes

@@ -1,7 +1,5 @@
 """Replicated records for Dapr sidecars and their namespaces."""
 
-from __future__ import annotations
-
 from attrs import Factory, frozen
 
 from callboard.core.state.versions import Policy, Version

@@ -1,7 +1,5 @@
 """The versioned, checksummed view of a namespace's tables that hosts install."""
 
-from __future__ import annotations
-
 import hashlib
 from array import array
 from collections.abc import Sequence

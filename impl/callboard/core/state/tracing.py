@@ -8,8 +8,6 @@ Fields are JSON-serializable. Host events include `incarnation`, and leader even
 Where time matters, `now_ms` is the emitter's own clock reading.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from callboard.core.state.commands import CommitBatch, ConfirmEpoch, Request

@@ -8,8 +8,6 @@ From 2030, generations that come from the clock advance every ten seconds. Secon
 tokens in 2038, and this lasts until 2108. With a later epoch, tokens would fall below those in existing stores.
 """
 
-from __future__ import annotations
-
 from enum import StrEnum
 
 from attrs import field, frozen

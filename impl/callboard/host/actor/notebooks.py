@@ -4,8 +4,6 @@ Re-running a cell overwrites the variable that held the old host, which would ot
 outdated code and could not be stopped.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Iterable, Sequence

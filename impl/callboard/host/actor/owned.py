@@ -1,7 +1,5 @@
 """The `owned` decorator: placement for programs that have no actors. This API is provisional."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Awaitable, Callable, Iterable
 from typing import ClassVar, NoReturn, Unpack
@@ -11,6 +9,7 @@ from attrs import frozen
 from callboard.host.actor.base import Actor, ActorContext
 from callboard.host.common.invocation import CallOptions
 from callboard.host.common.validation import find_name_problem, find_number_problem
+from callboard.host.serialization.type_hints import get_signature
 
 type KeyQuery = Callable[[], Awaitable[Iterable[str]] | Iterable[str]]
 
@@ -134,7 +133,7 @@ def owned(
         if not inspect.iscoroutinefunction(function):
             raise TypeError(f"@owned({name!r}) needs an async function, not {function!r:.80}")
         try:
-            inspect.signature(function).bind("key")
+            get_signature(function).bind("key")
         except TypeError:
             raise TypeError(f"the function of @owned({name!r}) must take one argument, the key") from None
         definition = OwnedFunction(function, source, grace_ms, refresh_ms)

@@ -1,7 +1,5 @@
 """The copy of a persistent attribute that a reader gets."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

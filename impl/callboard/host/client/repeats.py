@@ -1,7 +1,5 @@
 """Repeats the calls to idempotent and read-only methods after a host, a connection or the store has failed."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from functools import partial

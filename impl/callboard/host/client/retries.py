@@ -1,7 +1,5 @@
 """Limits how fast a client repeats calls to a host that does not serve them."""
 
-from __future__ import annotations
-
 from attrs import define
 
 RETRIES_PER_S = 1_000

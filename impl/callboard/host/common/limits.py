@@ -1,7 +1,5 @@
 """Host resource limits and counters."""
 
-from __future__ import annotations
-
 from collections import Counter
 from random import Random
 

@@ -1,7 +1,5 @@
 """The library's own log: standard logging under `callboard.host`, so that the application decides what it prints."""
 
-from __future__ import annotations
-
 import asyncio
 import datetime as dt
 import logging

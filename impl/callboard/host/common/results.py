@@ -5,8 +5,6 @@ all earlier results and asked for more. For example, a reader that takes one tic
 only one.
 """
 
-from __future__ import annotations
-
 import asyncio
 from abc import ABC, abstractmethod
 from collections import deque

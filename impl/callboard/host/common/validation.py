@@ -1,7 +1,5 @@
 """Validates host and router settings. Each error names the field and its value."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Any
 

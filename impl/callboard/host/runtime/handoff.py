@@ -13,8 +13,6 @@ Many `on_deactivate` hooks take time, so a host is not overdue while it keeps re
 lose what they save, and the ids of retained idle actors would fill the renewals.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Iterator
 

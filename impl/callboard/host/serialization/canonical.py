@@ -4,8 +4,6 @@ Receipts store a hash of this form, so it must never change. It is made from wha
 defaults, which differ between releases and can be random.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from typing import Any, Union

@@ -4,8 +4,6 @@ Whatever depends only on the annotation and on a value's class is decided once, 
 function of the value, its encoding and its former encoding.
 """
 
-from __future__ import annotations
-
 import copy
 import dataclasses
 from collections import Counter

@@ -3,8 +3,6 @@
 Only values that need `notes` have the third element. Releases before 2.0 reject such a value.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 from copy import copy
 from functools import partial

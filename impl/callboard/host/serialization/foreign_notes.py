@@ -4,8 +4,6 @@ Unknown fields travel with their objects as plain values. So their notes are att
 subclasses that encode like the originals, and are collected wherever a save has put them.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from typing import Any
 

@@ -3,8 +3,6 @@
 Frozen dataclasses, models and Structs do not count: `object.__setattr__` changes them, and that write would be lost.
 """
 
-from __future__ import annotations
-
 from datetime import date, datetime, timedelta, timezone
 from decimal import Decimal
 from itertools import chain, compress

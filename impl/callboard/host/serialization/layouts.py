@@ -5,8 +5,6 @@ the members of an enum have traded places, that a list has become a set, or that
 can do without.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from enum import Enum

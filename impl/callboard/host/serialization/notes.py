@@ -5,8 +5,6 @@ beside it only list paths. So checks, `upgrade` and tools can ignore them, and a
 still finds all data.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection
 from functools import cached_property, lru_cache, partial

@@ -10,8 +10,6 @@ A path is a sequence of steps that follows the encoding:
 `list_columns` finds the paths of a value's objects, and `Places` finds the object at a path.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator
 from enum import Enum

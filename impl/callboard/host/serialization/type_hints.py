@@ -4,10 +4,10 @@ A `Shape` is a normalized annotation: aliases, `NewType`, `Annotated` and type v
 attrs, msgspec and pydantic classes share one representation.
 """
 
-from __future__ import annotations
-
 import dataclasses
-from collections.abc import Iterator, Mapping
+import inspect
+from annotationlib import Format
+from collections.abc import Callable, Iterator, Mapping
 from functools import cache, lru_cache
 from types import NoneType, UnionType
 from typing import Annotated, Any, ForwardRef, Literal, TypeVar, Union, get_args, get_origin, get_type_hints
@@ -200,6 +200,11 @@ def list_init_variables(kind: Any) -> frozenset[str]:
         return frozenset()
     pseudo_fields = kind.__dataclass_fields__.keys() - {field.name for field in dataclasses.fields(kind)}
     return frozenset(name for name in pseudo_fields if "InitVar" in str(kind.__dataclass_fields__[name].type))
+
+
+def get_signature(function: Callable[..., Any]) -> inspect.Signature:
+    """Return the signature, tolerating annotations that use names imported only for type checking."""
+    return inspect.signature(function, annotation_format=Format.FORWARDREF)
 
 
 def get_type_parameters(kind: type) -> dict[str, Any]:

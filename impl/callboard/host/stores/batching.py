@@ -4,8 +4,6 @@ No access waits for a timer. A batch is whatever was queued while earlier batche
 follows the load (DeWitt et al., "Implementation Techniques for Main Memory Database Systems", 1984).
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import deque

@@ -4,8 +4,6 @@ A starting host compares its classes with the records, and updates them. Stores 
 needs no fencing token, because the host has not joined yet.
 """
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from callboard.host.stores.base import ActorQuery, ReminderQuery, StateStore

@@ -4,8 +4,6 @@ A store sees one ordered map of bytes for each actor. The entry `history[5]` has
 number, so each of the actor's maps is a range of keys, which sort alike in Python, SQLite and PostgreSQL.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from itertools import islice
 

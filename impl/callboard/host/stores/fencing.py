@@ -17,8 +17,6 @@ of the record's generation are accepted. A cluster that takes over a store start
 hosts can then neither read nor write, and no leftover token, however high, can lock out the new ones.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import LiteralString, cast
 

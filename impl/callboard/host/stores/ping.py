@@ -1,7 +1,5 @@
 """Tests a host's link to its state store."""
 
-from __future__ import annotations
-
 from callboard.host.stores.base import StateStore
 
 

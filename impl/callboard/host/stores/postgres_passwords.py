@@ -1,7 +1,5 @@
 """Explains a failed login that is caused by the form of a password or a password file. No text quotes either."""
 
-from __future__ import annotations
-
 import os
 from codecs import BOM_UTF8
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Removes expired receipts from a PostgreSQL store."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from callboard.host.stores.postgres_schema import NOW_MS

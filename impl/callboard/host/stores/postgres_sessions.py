@@ -4,8 +4,6 @@ A new connection asks the server whether it accepts writes. A pooler accepts log
 parameters, and queues queries for a dead server just as it does under load.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import AsyncIterator, Iterator

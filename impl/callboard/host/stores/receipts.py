@@ -5,8 +5,6 @@ removed together. Generated keys expire so soon that a sweep can read them all, 
 have a colon in their names, so no application can declare them, and an actor's deletion spares them.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from callboard.host.common.idempotency import AnswerKind, Key

@@ -1,7 +1,5 @@
 """Pages through the states of an actor type, or the reminders of an actor, in any `StateStore`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 

@@ -4,8 +4,6 @@ The newest commits are only in the log. SQLite finds the log and the index by na
 neither if they are deleted, nor if another process finds different ones.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Removes expired receipts from an SQLite store."""
 
-from __future__ import annotations
-
 import sqlite3
 
 from callboard.host.stores.receipts import (

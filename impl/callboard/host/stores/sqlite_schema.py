@@ -1,7 +1,5 @@
 """The tables of `SqliteStore`, and the migration of existing files."""
 
-from __future__ import annotations
-
 import sqlite3
 
 from callboard.core.state.slot_records import UNFENCED

@@ -1,7 +1,5 @@
 """Derives the console's event history from changes to the replicated state."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterator
 

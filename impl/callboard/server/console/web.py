@@ -1,7 +1,5 @@
 """HTTP routes for the console, with protection against cross-site requests."""
 
-from __future__ import annotations
-
 from importlib.resources import files
 
 from aiohttp import web

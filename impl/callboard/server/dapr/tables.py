@@ -4,8 +4,6 @@ An entry holds only a name, an application id and a port. Dapr's entries repeat 
 types, and so reach gRPC's limit of 4 MiB sooner.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from functools import lru_cache
 

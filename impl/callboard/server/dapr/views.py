@@ -1,7 +1,5 @@
 """Renders sidecar namespaces for the admin API, the console and Dapr's /placement/state."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from functools import lru_cache
 

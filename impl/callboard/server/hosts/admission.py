@@ -4,8 +4,6 @@ Waiters are woken by events and never poll. If a waiting host cost more CPU time
 overload would sustain itself (Bronson et al., "Metastable Failures in Distributed Systems", HotOS 2021).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 

@@ -1,7 +1,5 @@
 """The replica addresses that hosts and routers learn from the cluster."""
 
-from __future__ import annotations
-
 from callboard.protos.generated import host_pb2
 from callboard.server.group import GroupView
 

@@ -1,7 +1,5 @@
 """Reports host joins and departures in logs, metrics and admin responses."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 

@@ -8,8 +8,6 @@ A fixed rate would delay the reports of a large fleet after an election. Hosts s
 that admits every valid report cannot protect the leader, and a truncated report would release slots.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

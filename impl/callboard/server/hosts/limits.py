@@ -4,8 +4,6 @@ A message that is too large, or has too many items, closes its stream. Hosts spl
 limits (`split_renewal`). A stream that sends too fast is read more slowly.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

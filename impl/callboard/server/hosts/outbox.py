@@ -4,8 +4,6 @@ A task that waits for messages costs one more pass through the event loop for ea
 renewal.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from typing import Any

@@ -6,8 +6,6 @@ replies differ from their predecessor only in sequence number, and are compresse
 `Relay` is the follower's side and `serve_relay` the leader's. Sending never blocks, because the peer may be frozen.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine

@@ -8,8 +8,6 @@ Flow control is end to end, because all namespaces share the relay: a stream is 
 behind it, and each namespace has at most one message in flight that is larger than a window.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Streams placement tables to routers. Any replica can serve a watch from its applied state."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 

@@ -3,8 +3,6 @@
 One timer samples the event loop's lag. It is the clock of both the state machine and the port probes.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """Starts an epoch when this replica is elected, and ends it when the replica is deposed or stops."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Tests what the Kubernetes test can show without a cluster."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests the checks of the network suite, which `make verify` runs."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

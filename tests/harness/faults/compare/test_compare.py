@@ -1,7 +1,5 @@
 """Tests the measurements of `make compare`, and that the guide matches the published results."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests that the planned change checker allows only the errors listed in spec/README.md."""
 
-from __future__ import annotations
-
 import pytest
 
 from harness.checkers.history import Outcome, Phase, Recorder

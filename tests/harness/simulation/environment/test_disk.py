@@ -1,7 +1,5 @@
 """Tests that the simulated disk loses only unsynced data, and that the real disk syncs."""
 
-from __future__ import annotations
-
 import errno
 import os
 import random

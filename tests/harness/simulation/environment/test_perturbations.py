@@ -1,7 +1,5 @@
 """Tests that the perturbed loop preserves asyncio's guarantees, and can cancel a task just as its wait completes."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 

@@ -1,7 +1,5 @@
 """Tests selected cells of the fault matrix, the seeded bugs that they must catch, and the matrix's measurements."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

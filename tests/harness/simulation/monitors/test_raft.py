@@ -1,7 +1,5 @@
 """Tests that each Raft checker catches its violation and accepts a valid run."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import nullcontext
 

@@ -1,7 +1,5 @@
 """Tests that nothing runs, is saved or is sent once a grant has ended. The test acts as the leader."""
 
-from __future__ import annotations
-
 import pytest
 
 from callboard.core.hosts.host_events import GoneReceived

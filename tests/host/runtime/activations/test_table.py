@@ -1,7 +1,5 @@
 """Tests deactivation in slices (small batches), eviction at the activation limit, and an idle actor's size."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import logging

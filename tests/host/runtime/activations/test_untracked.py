@@ -1,7 +1,5 @@
 """Tests that idle actors cost the garbage collector little, and that it still frees their cycles."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import weakref

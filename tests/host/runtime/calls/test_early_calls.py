@@ -1,7 +1,5 @@
 """Tests calls that reach a host before it has a placement table or a grant."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests the rules, limits and schema changes of entries. tests/properties/reference checks their atomicity."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass, make_dataclass, replace

@@ -1,7 +1,5 @@
 """Tests the tasks that an actor starts."""
 
-from __future__ import annotations
-
 import asyncio
 
 from callboard.host import Actor, CallError, method

@@ -1,7 +1,5 @@
 """Tests an actor's timers."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import Mock
 

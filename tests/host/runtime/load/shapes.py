@@ -1,7 +1,5 @@
 """Actors and generators for the load shapes in test_shapes.py."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

@@ -1,7 +1,5 @@
 """Each turn is a task of its own, and timing its steps changes nothing that its code relies on."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import weakref

@@ -1,7 +1,5 @@
 """Tests admission control for turns that use the CPU after an `await`, when the host can no longer delay them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 

@@ -4,8 +4,6 @@ To compare two designs, run this with `-s`, which prints each result. SHAPES_SEE
 thresholds for overload fit only the default seed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os

@@ -1,7 +1,5 @@
 """Tests that a stall of the event loop is attributed to its cause: garbage collection, a turn or other code."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import time

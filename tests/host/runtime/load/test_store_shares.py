@@ -1,7 +1,5 @@
 """Tests that methods share a saturated store by time, however often their running turns use it."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

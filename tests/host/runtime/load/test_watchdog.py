@@ -1,7 +1,5 @@
 """Tests that the watchdog can safely inspect a running thread. `test_stalls.py` covers its reports."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Durable messages. tests/properties/reference/ledger.py combines them with overlapping turns and failed commits."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import uuid

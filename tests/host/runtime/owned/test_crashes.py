@@ -1,7 +1,5 @@
 """Tests the backoff of keys whose function crashes its host."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests `owned` functions on virtual time: placement, handoff, failures and validation."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Tests cron schedules, including daylight saving transitions."""
 
-from __future__ import annotations
-
 import re
 from datetime import UTC, datetime
 from zoneinfo import ZoneInfo

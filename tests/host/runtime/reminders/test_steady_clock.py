@@ -1,7 +1,5 @@
 """Tests the clock by which reminders become due."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from typing import cast

@@ -1,7 +1,5 @@
 """No write through a reader's outdated copy is lost in silence, and leftovers that cannot write end nothing."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator
 from contextlib import aclosing, suppress

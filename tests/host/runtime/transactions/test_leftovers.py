@@ -1,7 +1,5 @@
 """A task that outlives its turn cannot change the state, and a write to a reader's copy is never acknowledged."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator
 from contextlib import AsyncExitStack, aclosing, suppress

@@ -1,7 +1,5 @@
 """Interleaving methods, subscriptions and tasks read the latest savepoint, and cannot change it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing

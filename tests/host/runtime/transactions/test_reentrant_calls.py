@@ -1,7 +1,5 @@
 """A method and its reentrant calls take turns at writing, and none stores a part of another."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

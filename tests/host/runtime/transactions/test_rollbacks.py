@@ -1,7 +1,5 @@
 """A rollback never leaves a stale object in use, and ends the activation only if it would."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import AsyncGenerator, Callable

@@ -1,7 +1,5 @@
 """`wait_for_change` misses no change, and a reader that may have missed one through its own event is told."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator
 from contextlib import aclosing, suppress

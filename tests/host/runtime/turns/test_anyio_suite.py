@@ -3,8 +3,6 @@
 A test could also fail because of virtual time, so the same tests in a plain task are the control.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Tests `batch_turns` with deadlines, moves, timers and tasks. test_atomic_turns.py compares it with the model."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 from collections.abc import AsyncIterator

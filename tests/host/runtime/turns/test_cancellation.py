@@ -1,7 +1,5 @@
 """Tests turns that are cancelled by a deadline, by their host or by their own code."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests rare paths of a commit, on which a mistake would lose state or a reminder."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

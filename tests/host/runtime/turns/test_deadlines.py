@@ -1,7 +1,5 @@
 """A nested call times out in the same way, whichever host runs it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 

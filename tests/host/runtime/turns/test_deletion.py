@@ -1,7 +1,5 @@
 """A deletion never discards a change that another turn then acknowledges."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests call chains, reentrancy and the order of turns."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine
 from typing import Any

@@ -1,7 +1,5 @@
 """A failed commit neither repeats a reminder's change nor undoes a deletion, even if turns overlap."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from collections.abc import AsyncIterator, Callable

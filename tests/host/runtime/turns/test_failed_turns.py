@@ -1,7 +1,5 @@
 """A failed turn changes nothing, even later, and background work ends with its activation."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import AsyncIterator, Callable

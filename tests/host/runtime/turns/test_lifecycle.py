@@ -1,7 +1,5 @@
 """Tests the activation and deactivation hooks."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import ClassVar
 

@@ -1,7 +1,5 @@
 """A new actor's defaults are stored by its first successful turn, and by nothing else."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass, field
 from uuid import UUID, uuid4

@@ -1,7 +1,5 @@
 """Tests that interleaving calls neither deadlock with deactivation nor keep an unsavable state in memory."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

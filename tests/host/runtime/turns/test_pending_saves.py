@@ -1,7 +1,5 @@
 """Tests the limits on unconfirmed saves: commits with an unknown outcome, and changes behind unread stream results."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from unittest.mock import patch
 

@@ -1,7 +1,5 @@
 """Tests `pipeline_turns` with limits, keys, timers and moves. test_atomic_turns.py compares it with the model."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import timedelta
 from typing import Any, ClassVar

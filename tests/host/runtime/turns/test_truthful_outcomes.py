@@ -1,7 +1,5 @@
 """Errors and streamed results agree with the store. tests/properties/reference/ledger.py searches for further cases."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncGenerator

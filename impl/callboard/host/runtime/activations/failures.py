@@ -1,7 +1,5 @@
 """Counts and logs the exceptions of actors, and converts them into errors for callers."""
 
-from __future__ import annotations
-
 import asyncio
 
 from callboard.host.actor.references import release_frames

@@ -1,7 +1,5 @@
 """Spreads work on many activations over iterations of the event loop, so that calls and lease renewals continue."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 

@@ -8,8 +8,6 @@ treats whatever they refer to as reachable, which it is. They are tracked again 
 so no cycle leaks. `gc.freeze` cannot do this: it takes all objects, including the application's future garbage.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import gc

@@ -1,7 +1,5 @@
 """Holds calls that arrive before their slot is granted."""
 
-from __future__ import annotations
-
 import asyncio
 
 from callboard.host.common.errors import BusyError

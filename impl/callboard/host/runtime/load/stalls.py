@@ -3,8 +3,6 @@
 This is for operators. No drain or rejection depends on a stall or its cause.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from weakref import WeakKeyDictionary

@@ -8,8 +8,6 @@ accesses count as *in service*, and each is charged for the time that it spends 
 have been seen to run together, which shows when one overtakes others.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import OrderedDict, defaultdict, deque

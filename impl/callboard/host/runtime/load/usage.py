@@ -4,8 +4,6 @@ An actor's CPU time is the time for which its turns hold the event loop. Admissi
 whole milliseconds, so short turns are sampled: each tick of the clock is charged to the step during which it fell.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict, deque
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import islice

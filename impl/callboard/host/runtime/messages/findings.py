@@ -4,8 +4,6 @@ A finding becomes the label of a metric, and its alert fires only if the label s
 text contains an age or a count, and the text for a backlog does not name its first message, which keeps changing.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import suppress

@@ -5,8 +5,6 @@ A host stores a marker before it starts a function, and deletes it once the func
 crash. A shorter run that raises, or is cut short by a move, neither counts as a crash nor resets the count.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 import msgspec

@@ -1,7 +1,5 @@
 """Keeps the list of keys that an `owned` function should run for."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections import Counter

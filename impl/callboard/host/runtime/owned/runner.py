@@ -4,8 +4,6 @@ A function that ignores cancellation ends its process, as Python cannot stop a t
 would run it twice, and keeping it would block the move forever.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

@@ -4,8 +4,6 @@ A time that daylight saving skips moves to the next valid time, and a repeated t
 minute or hour field starts with `*`: such schedules follow elapsed time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 

@@ -1,7 +1,5 @@
 """The in-memory schedule of the reminders that are due before the next scan."""
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 from collections import deque

@@ -4,8 +4,6 @@ Firing a year early cannot be undone, while firing minutes late costs little. St
 a host that starts with its clock behind would corrupt them all.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Computes when reminders are due."""
 
-from __future__ import annotations
-
 from attrs import frozen
 
 from callboard.host.common.validation import find_number_problem

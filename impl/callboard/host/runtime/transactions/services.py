@@ -1,7 +1,5 @@
 """What the transactions of a host need from it: the store, the lease check, and ways to report what has happened."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any
 
