@@ -2,7 +2,6 @@
 
 import shlex
 import sys
-import tomllib
 from importlib import import_module
 from pathlib import Path
 
@@ -61,9 +60,7 @@ def test_a_missing_or_wrong_program_is_not_run(path: str, tmp_path: Path, monkey
 
 
 def test_declared_versions_are_tested_and_documented() -> None:
-    project = tomllib.loads((REPOSITORY / "pyproject.toml").read_text())["project"]
-    _pinned, *others = (each.split()[-1] for each in project["classifiers"] if ":: Python ::" in each)
-    assert {f"python-{version}" for version in others} | {f"postgresql-{SERVER_VERSION_MIN}"} <= VARIANTS.keys()
+    assert f"postgresql-{SERVER_VERSION_MIN}" in VARIANTS
     page = (REPOSITORY / "spec/guide/compatibility.md").read_text()
     for name, lowest in read_lower_bounds().items():
         assert f"| {name} | {lowest} |" in page

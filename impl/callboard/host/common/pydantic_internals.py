@@ -11,7 +11,7 @@ from functools import cache
 from operator import attrgetter
 from typing import Annotated, Any, Generic, TypeVar
 
-VERSION_MIN = (2, 11)
+VERSION_MIN = (2, 14)
 """Later releases with the same major version are supported too. pyproject.toml declares the same range."""
 
 _ENCODED_INPUT = frozenset({"Json", "EncodedStr", "EncodedBytes"})
