@@ -2,6 +2,7 @@
 
 import hashlib
 import os
+import re
 import signal
 import subprocess
 import tempfile
@@ -120,9 +121,12 @@ def temporal_by_name(module: Path, directories: list[Path]) -> dict[str, bool]:
     Raises:
         TlaError: The parser failed.
     """
-    paths = (word for directory in directories for word in ("-I", str(directory.absolute())))
-    done = _parse(module, "tla2sany.xml.XMLExporter", "-o", *paths)  # -o: fetch no schema
-    text = done.stdout[done.stdout.find("<?xml") :].replace("&#", "")  # strings may have characters that XML forbids
+    with tempfile.TemporaryDirectory(prefix="callboard-") as name:
+        for directory in reversed([module.parent, *directories]):  # the first one with a module wins
+            for each in filter(Path.is_file, directory.glob("*.tla")):  # an editor's lock is a dangling link
+                Path(name, each.name).write_bytes(_remove_control_characters(each.read_bytes()))
+        done = _parse(Path(name, module.name), "tla2sany.xml.XMLExporter", "-o")  # -o: fetch no schema
+    text = done.stdout[done.stdout.find("<?xml") :]
     try:
         root = ET.fromstring(text)  # noqa: S314 - written by the parser
     except ET.ParseError:
@@ -131,6 +135,12 @@ def temporal_by_name(module: Path, directories: list[Path]) -> dict[str, bool]:
     own = root.iterfind(f".//ModuleNode[uniquename='{module.stem}']/UserDefinedOpKindRef/UID")
     definitions = (nodes[uid.text] for uid in own)
     return {each.findtext("uniquename", ""): each.findtext("level") == "3" for each in definitions}
+
+
+def _remove_control_characters(source: bytes) -> bytes:
+    """Replace the characters of strings and comments that Java refuses to write as XML."""
+    source = re.sub(rb'"(?:\\.|[^"\\\n])*"', lambda string: string[0].replace(rb"\f", rb"\t"), source)
+    return re.sub(rb"[\0-\x08\x0b\x0c\x0e-\x1f]", b" ", source)
 
 
 def _parse(module: Path, *program: str) -> subprocess.CompletedProcess[str]:

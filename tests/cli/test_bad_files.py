@@ -46,7 +46,7 @@ def run_capped(command, content, directory):
         return subprocess.run(line, cwd=directory, stdin=stdin, capture_output=True, text=True, check=False)
 
 
-NESTED_BACKUP = seal(b"\x81\xa1x" + b"\x91" * 100_000 + b"\0")
+NESTED_BACKUP = seal(b"\x81\xa1x" + b"\x91" * 5_000_000 + b"\0")  # the limit is the size of the stack
 CASES = {
     "endless config": ("config check file", None, "larger than the limit of 65,536 bytes"),
     "nested lists": ("config check file", b"port = " + b"[" * 2000 + b"]" * 2000, "nested too deeply"),

@@ -55,5 +55,6 @@ if __name__ == "sitecustomize" and sys.platform == "linux":
     for module, names in NAMES.items():
         for name in names.split():
             vars(module).pop(name, None)
+    os.process_cpu_count = os.cpu_count  # as `os` does without sched_getaffinity
     os.stat = stat  # it has no audit event
     sys.addaudithook(audit)

@@ -2,7 +2,7 @@
 
 import asyncio
 import os
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from unittest.mock import AsyncMock
 from urllib.error import HTTPError
 
@@ -73,9 +73,11 @@ async def test_alarm_is_found_if_only_root_may_read_the_status(tmp_path, monkeyp
             engine = cluster.engine(await cluster.leader())
             await wait_until(lambda: polls.call_count > 1, what="a whole poll")
             assert engine.status().alarms == ()
-            with suppress(HTTPError):
+            try:
                 while True:
                     await asyncio.to_thread(etcd.put, b"filler", os.urandom(200_000))
+            except HTTPError as error:
+                error.close()
             await wait_until(lambda: engine.status().alarms == ("NOSPACE",), what="the alarm is reported")
 
 

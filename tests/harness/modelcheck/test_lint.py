@@ -236,7 +236,7 @@ def test_invariant_listed_as_property_is_rejected(tmp_path: Path) -> None:
     invariants = ("granted = <<>> \\* not []P", case, "I!OneOwner", "granted.Spec", r'"\f" = ""', "Set")
     temporal = ("I!Spec", f"{case} ~> {case}", f"{case} => [](granted \\in [Hosts -> Hosts])", "WF_vars(Next)")
     bodies = {f"P{number}": body for number, body in enumerate((*invariants, *temporal))}
-    text = "EXTENDS Placement\nI == INSTANCE Placement\nSet == TRUE\n"
+    text = "EXTENDS Placement\nI == INSTANCE Placement\n(* a page break: \f *)\nSet == TRUE\n"
     text += "\n".join(f"{name} == {body}" for name, body in bodies.items())
     faults = lint_user_model(tmp_path, text, f"PROPERTY Served OneOwner {' '.join(bodies)}")
     rejected = ["OneOwner", *list(bodies)[: len(invariants)]]
