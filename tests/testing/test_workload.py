@@ -119,6 +119,17 @@ async def test_a_check_that_returns_its_verdict_does_not_pass() -> None:
         await check_workload(vary(check=check), duration_ms=1)
 
 
+async def test_annotations_of_a_workload_are_not_evaluated() -> None:
+    numbers = []
+
+    async def step(self: Deposits, number: OnlyForTypeCheckers) -> None:  # noqa: F821
+        numbers.append(number)
+        await Deposits.step(self, number)
+
+    await check_workload(vary(step=step), duration_ms=1)
+    assert numbers
+
+
 @pytest.mark.parametrize(
     ("workload", "message"),
     [

@@ -208,7 +208,7 @@ def _waiting_function() -> str:
     frame = currentframe()
     while frame is not None and not frame.f_globals["__name__"].startswith("asyncio"):
         frame = frame.f_back
-    while frame is not None and frame.f_globals["__name__"].startswith(("asyncio", "callboard.util.futures")):
+    while frame is not None and frame.f_globals["__name__"].startswith("asyncio"):
         frame = frame.f_back
     return "" if frame is None else frame.f_code.co_qualname
 
