@@ -5,7 +5,9 @@ import (
 	"context"
 	"fmt"
 	"log"
+	"maps"
 	"math/rand/v2"
+	"slices"
 	"sync"
 	"time"
 
@@ -41,10 +43,16 @@ type Answer struct {
 type stream struct {
 	cancel      context.CancelFunc
 	out         chan *pb.CallerMessage // holds a whole window, so that a stalled host blocks no caller
-	pending     map[uint64]chan *pb.InvokeReply
+	pending     map[uint64]attempt
 	sent, limit uint64 // flow control; limit is 0 until the first HostMessage
 	bytesMax    int    // the host's limit for arguments
 	refusal     error  // why no more calls may be sent
+}
+
+// attempt is a request that awaits its reply.
+type attempt struct {
+	reply chan *pb.InvokeReply
+	lost  map[uint64]bool // the incarnations that the call and its nested calls have lost, in all attempts
 }
 
 // connect runs one stream on its own connection, so that gRPC's backoff does not delay the next.
@@ -115,9 +123,13 @@ func (r *Router) update(u *hostpb.WatchUpdate) error {
 // Call lets req take effect at most once. It retries attempts that certainly did not run. If the arguments have an
 // idempotency key, it also repeats those of unknown outcome.
 func (r *Router) Call(req *pb.InvokeRequest, hasKey bool, deadline time.Time) (*Answer, error) {
-	inDoubt := map[string]bool{} // the hosts that may have run a repeated attempt
+	inDoubt, lost := false, map[uint64]bool{}
 	for answer, pause := new(Answer), 40*time.Millisecond; ; pause = min(2*pause, 500*time.Millisecond) {
-		waiter, err := r.send(proto.CloneOf(req), deadline, answer)
+		next := proto.CloneOf(req)
+		if hasKey {
+			next.LostHosts = &pb.LostHosts{Incarnations: slices.Collect(maps.Keys(lost))}
+		}
+		waiter, err := r.send(next, deadline, answer, lost)
 		retry := status.Code(err) != codes.InvalidArgument && status.Code(err) != codes.PermissionDenied
 		if err == nil {
 			select {
@@ -138,15 +150,14 @@ func (r *Router) Call(req *pb.InvokeRequest, hasKey bool, deadline time.Time) (*
 				err = fmt.Errorf("%v: %s", f.Kind, f.Text)
 				retry = f.Kind == pb.Failure_NOT_OWNER || f.Kind == pb.Failure_NOT_SERVED
 				if hasKey && f.Kind == pb.Failure_UNKNOWN_OUTCOME {
-					inDoubt[answer.Host] = true
-					retry = len(inDoubt) < 2 // the call may be what crashes them
+					inDoubt, retry = true, len(lost) < 2 // the call may be what crashes them
 				}
 			case <-time.After(time.Until(deadline)):
 				return nil, fmt.Errorf("UNKNOWN_OUTCOME: no reply from %s before the deadline", answer.Host)
 			}
 		}
 		if !retry || time.Until(deadline) < pause+50*time.Millisecond {
-			if len(inDoubt) > 0 {
+			if inDoubt {
 				err = fmt.Errorf("UNKNOWN_OUTCOME: an attempt may have run, and the last one failed with %w", err)
 			}
 			return nil, err
@@ -174,7 +185,7 @@ func openAnswer(data []byte) ([]byte, error) {
 }
 
 // send writes req to the actor's owner without blocking. An error means that req was never written.
-func (r *Router) send(req *pb.InvokeRequest, deadline time.Time, answer *Answer) (chan *pb.InvokeReply, error) {
+func (r *Router) send(req *pb.InvokeRequest, deadline time.Time, answer *Answer, lost map[uint64]bool) (chan *pb.InvokeReply, error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	host := r.view.Owner(req.ActorType, req.ActorId)
@@ -200,16 +211,16 @@ func (r *Router) send(req *pb.InvokeRequest, deadline time.Time, answer *Answer)
 	if err != nil {
 		return nil, status.Error(codes.InvalidArgument, err.Error())
 	}
-	s.sent, s.pending[req.Number] = req.Number, make(chan *pb.InvokeReply, 1)
+	s.sent, s.pending[req.Number] = req.Number, attempt{make(chan *pb.InvokeReply, 1), lost}
 	s.out <- &pb.CallerMessage{Calls: [][]byte{data}}
 	*answer = Answer{Host: host.Name, Attempts: answer.Attempts + 1, Version: r.view.Version}
-	return s.pending[req.Number], nil
+	return s.pending[req.Number].reply, nil
 }
 
 // open starts a stream to host, and matches its replies to calls until it breaks.
 func (r *Router) open(host *hostpb.HostEntry) *stream {
 	ctx, cancel := context.WithCancel(context.Background())
-	s := &stream{cancel: cancel, out: make(chan *pb.CallerMessage, 4), pending: map[uint64]chan *pb.InvokeReply{}}
+	s := &stream{cancel: cancel, out: make(chan *pb.CallerMessage, 4), pending: map[uint64]attempt{}}
 	s.out <- &pb.CallerMessage{ClusterId: r.cluster, Namespace: r.namespace, Host: host.Name, PayloadBytesMax: 1 << 20}
 	exchange := func(conn *grpc.ClientConn) error {
 		rpc, err := pb.NewActorsClient(conn).Exchange(ctx)
@@ -229,32 +240,52 @@ func (r *Router) open(host *hostpb.HostEntry) *stream {
 			r.mu.Lock()
 			s.limit, s.bytesMax = m.MessagesRead+4, cmp.Or(s.bytesMax, int(m.PayloadBytesMax))
 			for _, data := range m.Replies {
-				if reply := new(pb.InvokeReply); proto.Unmarshal(data, reply) == nil && s.pending[reply.Number] != nil {
-					s.pending[reply.Number] <- reply
-					delete(s.pending, reply.Number)
+				if reply := new(pb.InvokeReply); proto.Unmarshal(data, reply) == nil {
+					s.receive(reply)
 				}
 			}
 			r.mu.Unlock()
 			if m.LastCall != nil {
-				r.finish(s, *m.LastCall, pb.Failure_NOT_SERVED, fmt.Errorf("the host accepts no more calls"))
+				r.finish(s, *m.LastCall, 0, fmt.Errorf("the host accepts no more calls"))
 			}
 		}
 	}
 	go func() {
-		r.finish(s, 0, pb.Failure_UNKNOWN_OUTCOME, r.connect(host.Address, exchange)) // written calls may have run
+		r.finish(s, 0, host.Incarnation, r.connect(host.Address, exchange))
 		close(s.out)
 	}()
 	return s
 }
 
-// finish refuses further calls on s, and fails the open ones whose numbers are above last.
-func (r *Router) finish(s *stream, last uint64, kind pb.Failure_Kind, cause error) {
+// receive passes a reply to its call. A notice of lost hosts leaves the call open.
+func (s *stream) receive(reply *pb.InvokeReply) {
+	call, isOpen := s.pending[reply.Number]
+	if !isOpen {
+		return
+	}
+	if notice := reply.GetLostHosts(); notice != nil {
+		for _, incarnation := range notice.Incarnations {
+			call.lost[incarnation] = true
+		}
+		return
+	}
+	call.reply <- reply
+	delete(s.pending, reply.Number)
+}
+
+// finish refuses further calls on s, and fails the open ones whose numbers are above last. They did not run, unless
+// the stream has broken. In that case, lost is the incarnation of its host, and otherwise 0.
+func (r *Router) finish(s *stream, last, lost uint64, cause error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	s.refusal = cause
-	for number, waiter := range s.pending {
+	for number, call := range s.pending {
 		if number > last {
-			waiter <- &pb.InvokeReply{Outcome: &pb.InvokeReply_Failure{Failure: &pb.Failure{Kind: kind, Text: cause.Error()}}}
+			failure := &pb.Failure{Kind: pb.Failure_NOT_SERVED, Text: cause.Error()}
+			if lost != 0 {
+				failure.Kind, call.lost[lost] = pb.Failure_UNKNOWN_OUTCOME, true
+			}
+			call.reply <- &pb.InvokeReply{Outcome: &pb.InvokeReply_Failure{Failure: failure}}
 			delete(s.pending, number)
 		}
 	}

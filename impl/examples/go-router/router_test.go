@@ -37,6 +37,13 @@ func failure(kind pb.Failure_Kind) *pb.HostMessage {
 	return replyWith(&pb.InvokeReply{Number: 1, Outcome: &pb.InvokeReply_Failure{Failure: &pb.Failure{Kind: kind}}})
 }
 
+// afterLoss precedes m with a notice that nested calls have lost these incarnations.
+func afterLoss(m *pb.HostMessage, lost ...uint64) *pb.HostMessage {
+	notice := &pb.InvokeReply_LostHosts{LostHosts: &pb.LostHosts{Incarnations: lost}}
+	m.Replies = append(replyWith(&pb.InvokeReply{Number: 1, Outcome: notice}).Replies, m.Replies...)
+	return m
+}
+
 func (h *fakeHost) Exchange(rpc pb.Actors_ExchangeServer) error {
 	for read := uint64(0); ; read++ {
 		if _, err := rpc.Recv(); err != nil {
@@ -88,6 +95,8 @@ func TestRepeatsCallsWithKeysUntilAnAnswer(t *testing.T) {
 	for name, c := range map[string]callCase{
 		"broken stream":   {nil, 2, ""},
 		"unknown outcome": {failure(pb.Failure_UNKNOWN_OUTCOME), 2, ""},
+		"one host lost":   {afterLoss(failure(pb.Failure_UNKNOWN_OUTCOME), 7), 2, ""},
+		"two hosts lost":  {afterLoss(failure(pb.Failure_UNKNOWN_OUTCOME), 7, 8), 1, "UNKNOWN_OUTCOME"},
 		"key rejected":    {failure(pb.Failure_BAD_CALL), 1, "BAD_CALL"},
 		"key reused":      {result(1, 0x92, 2, 0xc4, 0), 1, "other arguments"},
 		"unknown answer":  {result(1, 0x92, 3, 0xc4, 0), 1, "UNKNOWN_OUTCOME"},
