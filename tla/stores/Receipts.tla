@@ -3,9 +3,10 @@
 (* (FencedCommits), so a crash loses a request, a reply, or the unsaved part *)
 (* of a turn. Requests overtake each other, and calls may share a key.       *)
 (*                                                                           *)
-(* Assumed: callers use a key only within its period, and clocks are right   *)
-(* about the end of that period. Not modelled: overlapping turns             *)
-(* (OverlappingTurns), timeouts and backoff, and read-only methods.          *)
+(* Assumed: callers use a key only within its period. Any reading of a wall  *)
+(* clock may be wrong, but a host trusts only a time that has lasted, and    *)
+(* that time is right. Not modelled: overlapping turns (OverlappingTurns),   *)
+(* timeouts and backoff, and read-only methods.                              *)
 (*                                                                           *)
 (* Above an action, @code names its Python function, and @check a model in   *)
 (* which TLC takes it. Trace validation does not cover this module.          *)
@@ -22,7 +23,7 @@ VARIABLES
   arguments,  \* by call: 1 or 2
   requests,   \* <<call, attempt>>
   replies,    \* <<call, attempt, outcome>>
-  receipt,    \* by key, in the store: the answer, and the arguments' digest
+  receipt,    \* by key, in the store: the answer, the arguments' digest, the expiry
   \* @owner: client
   sent,       \* by call: the attempts so far
   seen,       \* by call: what the application was told, or "open"
@@ -42,8 +43,15 @@ vars == <<call, client, requests, replies, store, memory>>
 Calls == 1..MaxCall
 Keys == 1..MaxKey
 Outcomes == {"result", "exception", "reused", "rejected", "unknown"}
-None == [answer |-> "none", arguments |-> 0]
+None == [answer |-> "none", arguments |-> 0, stamp |-> 0]
 Max(S) == CHOOSE m \in S \cup {0} : \A n \in S : n <= m
+
+(* A reading of the wall clock is behind, right or ahead, by a whole period. *)
+(* A receipt's `stamp` is the reading from which its expiry was computed.    *)
+Readings == 1..3
+Trusted == 2
+Latest(reading) == IF reading > Trusted THEN reading ELSE Trusted
+Earliest(reading) == IF reading < Trusted THEN reading ELSE Trusted
 
 Init ==
   /\ key \in [Calls -> Keys] /\ arguments \in {f \in [Calls -> 1..2] : f[1] = 1}
@@ -78,7 +86,9 @@ Take(c, n) == <<c, n>> \in requests /\ requests' = requests \ {<<c, n>>}
 Reply(c, n, what) == replies' = replies \cup {<<c, n, what>>}
 Find(k) == IF k <= floor \/ k \in recent THEN receipt[k] ELSE None
 Put(c, answer) ==
-  receipt' = [receipt EXCEPT ![key[c]] = [answer |-> answer, arguments |-> arguments[c]]]
+  \E stamp \in {Latest(reading) : reading \in Readings} :
+    receipt' = [receipt EXCEPT ![key[c]] =
+                  [answer |-> answer, arguments |-> arguments[c], stamp |-> stamp]]
 Apply(c) ==
   /\ effects' = [effects EXCEPT ![key[c]][arguments[c]] = @ + 1]
   /\ ran' = ran \cup {c}
@@ -149,14 +159,18 @@ Deadline(c) ==
   /\ requests' = {m \in requests : m[1] # c}
   /\ UNCHANGED <<call, client, replies, store, memory>>
 
+HasEnded(k) ==
+  /\ \A c \in Calls : key[c] = k => seen[c] # "open"
+  /\ \A m \in requests : key[m[1]] # k
+
 (* A host's timer or `forget_unused` removes a receipt after its period, and *)
-(* after the deadlines of its calls. Only time tells them that.              *)
+(* after the deadlines of its calls. Only time tells them that, so they also *)
+(* remove it if their clock is ahead of the one that stamped it.             *)
 \* @code: impl/callboard/host/runtime/transactions/receipts.py::Receipts.sweep
 \* @check: tla/check Receipts
 \* @actor: environment
 Sweep(k) ==
-  /\ \A c \in Calls : key[c] = k => seen[c] # "open"
-  /\ \A m \in requests : key[m[1]] # k
+  /\ HasEnded(k) \/ \E reading \in Readings : Earliest(reading) > receipt[k].stamp
   /\ receipt' = [receipt EXCEPT ![k] = None]
   /\ UNCHANGED <<call, client, requests, replies, effects, ran, memory>>
 
