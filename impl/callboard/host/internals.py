@@ -56,6 +56,7 @@ class HostInternals:
     def list_periodic_parts(self) -> list[object]:
         """Return the objects whose timers keep firing in an idle host.
 
-        They renew the lease, poll the store's ownership record, probe the host's health and clean up the store.
+        They renew the lease, poll the store's ownership record, probe the host's health, and check whether the host
+        has become the one that cleans up the store.
         """
         return [self.runner.timer, self.runner.store, self._prober, self._cleaner]
