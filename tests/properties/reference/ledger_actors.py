@@ -66,6 +66,7 @@ class RawBookkeeper(Actor):
             # The host cannot tell such a reference from that of a thread which the cancelled writer has left behind.
             is_cancelled = is_writer and not isinstance(error, Exception)
             self.audit.may_fail |= is_cancelled and self.audit.plan.reference == "outside"
+            self.audit.may_fail |= self.audit.is_raw  # the activation ends, because nothing rolls back its attributes
             raise
         finally:
             run.variable = None
