@@ -39,6 +39,10 @@ class Cart(Actor):
                     CACHE.append(self.items)
                 case "add to cached":
                     CACHE[-1].append("item")
+                case "index":
+                    self.index = self.items
+                case "add to index":
+                    self.index.append("item")
                 case "call back":
                     await self.context.actor(Cart, "a").write(["add to cached"])
                     CACHE.append(["acknowledged"])
@@ -136,6 +140,19 @@ async def test_call_beside_a_reader_that_changes_its_own_copy_succeeds(name: str
         with pytest.raises(ActorFailedError, match=REMEDY):
             await cart.read(steps)
         await innocent
+
+
+async def test_subscription_that_writes_through_the_index_of_a_running_writer_fails() -> None:
+    async with ActorTestCluster([Cart]) as cluster:
+        cart = cluster.client.actor(Cart, "a")
+        async with aclosing(cart.follow(["yield", "wait", "add to index", "yield"])) as results:
+            await anext(results)
+            await cluster.advance(500)
+            writing = asyncio.ensure_future(cart.write(["index", "wait"]))
+            with pytest.raises(CallError, match=REMEDY):
+                await anext(results)
+        with pytest.raises(ActorFailedError):
+            await writing
 
 
 async def test_reentrant_call_fails_once_its_index_refers_to_undone_objects() -> None:

@@ -32,6 +32,8 @@ class Loans:
     may_share: bool = field(init=False, default=True)
     """Subscriptions share a snapshot and their checks. False once one has failed, so that it next fails alone."""
     checks: int = field(init=False, default=0)
+    writer_resumptions: int = field(init=False, default=0)
+    """How often a writer has taken over from other code."""
 
     def lend(self, snapshot: Snapshot | None) -> None:
         """Check a snapshot after the steps of any code, unless nothing refers to it."""
@@ -56,6 +58,7 @@ class Loans:
             if self._suspects and not (self._shares(scope) and self._shares(next(iter(self._suspects)))):
                 self._check()
             self._suspects[scope] = None
+            self.writer_resumptions += scope is None
 
     def _shares(self, scope: Scope | None) -> bool:
         return scope is not None and scope.is_subscription and scope.is_open and self.may_share
@@ -95,6 +98,7 @@ class Loans:
         if self._suspects:
             self._check()
         self._suspects[None], self.is_writer_blamed = None, False
+        self.writer_resumptions += 1
 
     def is_crowded(self) -> bool:
         """Return whether `prune` is due."""
