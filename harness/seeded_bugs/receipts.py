@@ -45,6 +45,15 @@ def receipts_are_swept_early(patched: pytest.MonkeyPatch) -> None:
     patched.setattr(_Sweeper, "_schedule", schedule)
 
 
+@bug("RetriesPayOnce", needs=Scope.CLUSTER)
+def receipts_are_not_renewed(patched: pytest.MonkeyPatch) -> None:
+    """A receipt expires while the turn that has caused it is still being retried."""
+
+    async def skip(*_: object) -> None: ...
+
+    patched.setattr(KeyedCall, "_renew", skip)
+
+
 @bug("CallsApplyOnce", needs=Scope.CLUSTER)
 def keys_are_ignored(patched: pytest.MonkeyPatch) -> None:
     """A host runs a call without its key if the method is not idempotent."""

@@ -30,6 +30,7 @@ ACTIONS |= {  # modules without trace validation
         "tla/handoff/MoveRule.tla",
         "tla/stores/DurableMessages.tla",
         "tla/stores/Receipts.tla",
+        "tla/stores/RetriedTurns.tla",
         "tla/stores/PipelinedTurns.tla",
     )
 }

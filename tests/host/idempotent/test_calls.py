@@ -1,7 +1,8 @@
 """Keys, answers and declarations of idempotent methods."""
 
 import asyncio
-from collections.abc import AsyncIterator
+import pickle
+from collections.abc import AsyncIterator, Awaitable
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any, NamedTuple
@@ -14,6 +15,7 @@ from callboard.host import (
     Actor,
     ActorFailedError,
     BadCallError,
+    BusyError,
     CallError,
     KeyReusedError,
     OutcomeUnknownError,
@@ -119,8 +121,8 @@ class Pair(NamedTuple):
     ],
 )
 def test_only_sets_lose_their_order(annotation: Any, first: Any, second: Any, is_same: bool) -> None:
-    shapes = [build_shape(annotation)]
-    assert (encode(make_canonical(first, shapes)) == encode(make_canonical(second, shapes))) == is_same
+    shape = build_shape(annotation)
+    assert (encode(make_canonical(first, shape)) == encode(make_canonical(second, shape))) == is_same
 
 
 async def test_derived_keys_differ_by_actor_type_and_step() -> None:
@@ -347,3 +349,27 @@ def test_invalid_declarations_are_rejected() -> None:
         ActorTestCluster([type("Stateless", (Actor,), marked)])
     with pytest.raises(TypeError, match="idempotent methods cannot be batched"):
         ActorTestCluster([type("Batched", (Actor,), marked | {"count": persistent(int), "batch_turns": True})])
+
+
+@pytest.mark.parametrize(
+    ("error", "is_free"), [(BusyError("full"), True), (RetryLaterError("later"), True), (DeclinedError(), False)]
+)
+async def test_error_says_whether_to_call_again(bank: Bank, error: Exception, is_free: bool) -> None:
+    @script
+    async def fail(_: Account) -> None:
+        raise error from BusyError("full")
+
+    async def is_retryable(call: Awaitable[object]) -> bool:
+        with pytest.raises(CallError) as raised:
+            await call
+        assert pickle.loads(pickle.dumps(raised.value)).retryable == raised.value.retryable  # noqa: S301
+        return raised.value.retryable
+
+    assert [await is_retryable(bank.account("k").run(fail)) for _ in range(2)] == [is_free] * 2
+    assert RUNS[fail] == 1 + is_free
+    assert await is_retryable(bank.account().peek(fail)) == is_free
+    assert not await is_retryable(bank.account().run(fail)), "the next call would have another key"
+    assert not await is_retryable(bank.account("k").plain_add(1))
+    bank.store.is_down = True
+    assert not await is_retryable(bank.account().plain_add(1))
+    assert await is_retryable(bank.account("other", timeout_ms=1000).add(1))

@@ -59,7 +59,7 @@ async def test_receipt_of_a_later_release(bank: Bank, change: str) -> None:
     stored = (await bank.store.read_entries(ACTOR, 1, EntryRange(NAME, NAME + b"\0", 1)))[NAME]
     _, fields = decode(stored[1:])
     value = {
-        "another field": [1, [*fields, "new"]],
+        "another field": [1, [*fields, b"", "new"]],
         "another version": [2, fields],
         "another kind": [1, [*fields[:3], 9, b""]],
         "corrupt": [1, "text"],

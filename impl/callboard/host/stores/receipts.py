@@ -43,6 +43,8 @@ class Receipt(msgspec.Struct, array_like=True):
     """Of the arguments. Empty for a generated key, which no other call has."""
     kind: AnswerKind
     payload: bytes
+    chosen_digest: bytes = b""
+    """Of the arguments without their defaults, if the caller has sent one."""
 
 
 _decode = msgspec.msgpack.Decoder(Receipt).decode
@@ -77,7 +79,7 @@ def list_rows(entry: bytes) -> tuple[bytes, ...]:
 
 def build_rows(key: Key, receipt: Receipt) -> dict[bytes, bytes]:
     """Return the entries of a receipt."""
-    expires_ms, *others = msgspec.structs.astuple(receipt)
+    expires_ms, *others = msgspec.structs.astuple(receipt)[: None if receipt.chosen_digest else -1]
     name, expiry = name_receipt(key), msgspec.Raw(_UINT_64 + expires_ms.to_bytes(EXPIRY_BYTES))
     rows = {name: _VERSION_1 + msgspec.msgpack.encode((expiry, *others))}
     if not key.is_generated:
