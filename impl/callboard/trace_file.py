@@ -13,6 +13,7 @@ from pathlib import Path
 import msgspec
 
 from callboard.core.state.tracing import Fields, TraceSink
+from callboard.util.typos import read_variable
 
 VARIABLE = "CALLBOARD_TRACE_FILE"
 
@@ -66,6 +67,7 @@ def from_environment(process: str) -> TraceSink | None:
 
     Raises:
         OSError: The file cannot be opened.
+        ValueError: The variable has a typo.
     """
-    path = os.environ.get(VARIABLE)
+    path = read_variable(os.environ, VARIABLE, is_path=True)
     return TraceFile(Path(path), process) if path else None

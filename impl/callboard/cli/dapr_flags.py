@@ -10,6 +10,7 @@ from callboard.cli.types import Decorator, DurationMs, HostPort, stack_decorator
 from callboard.core.durations import format_duration_ms
 from callboard.server.dapr.sentry import find_token_file
 from callboard.server.settings import SentrySettings, SidecarSettings
+from callboard.util.typos import read_variable
 
 log = structlog.get_logger(__name__)
 
@@ -94,15 +95,19 @@ def build_sidecar_settings(flags: dict[str, Any]) -> SidecarSettings:
 
 
 def build_sentry_settings(flags: dict[str, Any]) -> SentrySettings:
-    """Build the Sentry address and authentication settings from the flags."""
+    """Build the Sentry address and authentication settings from the flags. Raises click.UsageError."""
     kubernetes = flags["mode"] == "kubernetes"
     host, port = flags["sentry_address"]
+    try:
+        namespace, token = read_variable(os.environ, "NAMESPACE"), find_token_file(kubernetes)
+    except ValueError as error:
+        raise click.UsageError(str(error)) from None
     return SentrySettings(
         host=host,
         port=port,
         anchors=flags["tls_ca_file"],
         trust_domain=flags["trust_domain"],
-        namespace=os.environ.get("NAMESPACE", "") or "default",
-        token=find_token_file(kubernetes),
+        namespace=namespace or "default",
+        token=token,
         kubernetes=kubernetes,
     )
