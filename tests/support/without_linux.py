@@ -17,8 +17,8 @@ NAMES = {
     "posix_fallocate sched_getaffinity sched_setaffinity splice",
     select: "epoll",
     signal: "SIGRTMIN pidfd_send_signal sigtimedwait sigwaitinfo",
-    socket: "MSG_MORE MSG_NOSIGNAL SOCK_CLOEXEC SOCK_NONBLOCK SO_PEERCRED TCP_CORK TCP_KEEPIDLE TCP_QUICKACK "
-    "TCP_USER_TIMEOUT",
+    socket: "AF_NETLINK MSG_MORE MSG_NOSIGNAL SOCK_CLOEXEC SOCK_NONBLOCK SO_PEERCRED TCP_CORK TCP_KEEPIDLE "
+    "TCP_QUICKACK TCP_USER_TIMEOUT",
     time: "CLOCK_BOOTTIME pthread_getcpuclockid",
 }
 DIRECTORIES = ("/proc/", "/sys/", "/dev/shm/")

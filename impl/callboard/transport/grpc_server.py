@@ -5,6 +5,7 @@ import logging
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import Any, NoReturn
+from urllib.parse import unquote
 
 import grpc
 import grpc.aio
@@ -27,9 +28,10 @@ from callboard.transport.identity import Identity
 from callboard.transport.listener import AddressNotYetError, PortInUseError, check_can_bind
 from callboard.transport.tls import CertificateReloader
 from callboard.transport.tls_terminator import TlsTerminator
-from callboard.util.addresses import join_host_port
+from callboard.util.addresses import join_host_port, parse_host_port
 from callboard.util.forks import mark_grpc_used
 from callboard.util.futures import await_shielded
+from callboard.util.socket_owners import SocketAddress
 
 log = logging.getLogger(__name__)
 # gRPC logs a traceback for each header that is not UTF-8, before authorization, so any client could flood the log.
@@ -63,6 +65,7 @@ class GrpcServer:
     ) -> None:
         mark_grpc_used()
         check_can_bind(flag, host, port)  # for a clearer error than gRPC's
+        self._host = host
         self._started = False
         self._tls = None if certificates is None else TlsTerminator(certificates, limits.connections, rejected)
         self._server = grpc_factories.server(options=_server_options(limits))
@@ -125,7 +128,7 @@ class GrpcServer:
         assert task is not None
         self._running.add(task)
         task.add_done_callback(self._running.discard)
-        return _ServerCall(context, self._tls)
+        return _ServerCall(context, (self._host, self.port), self._tls)
 
 
 def _server_options(limits: ServerLimits) -> Options:
@@ -196,7 +199,7 @@ def _make_stream_handler(service: Service, method: StreamMethod, begin: Callable
 async def _run[Returned](service: Service, call: _ServerCall, method: Callable[[], Awaitable[Returned]]) -> Returned:
     """Authorize the client and run the handler, converting a StatusError or stray cancellation to a call status."""
     try:
-        call.admit(service)
+        await call.admit(service)
         return await method()
     except StatusError as error:
         status = error.status
@@ -210,16 +213,21 @@ async def _run[Returned](service: Service, call: _ServerCall, method: Callable[[
 class _ServerCall:
     """The gRPC implementation of `callboard.transport.ServerCall`."""
 
-    def __init__(self, context: Context, tls: TlsTerminator | None = None) -> None:
+    def __init__(self, context: Context, server: SocketAddress, tls: TlsTerminator | None) -> None:
         self._context = context
+        self._server = server
         self._tls = tls
         self._headers: asyncio.Task[None] | None = None
         self.peer: Identity | None = None
 
-    def admit(self, service: Service) -> None:
+    async def admit(self, service: Service) -> None:
         """Identify the client, raising StatusError if it may not call the service."""
         if self._tls is not None:
             self.peer = self._tls.admit(self._context.peer(), service)
+        elif service.gate is not None:
+            address = self._context.peer().partition(":")[2]  # of ipv4:127.0.0.1:1234 or ipv6:%5B::1%5D:1234
+            if refusal := await service.gate.check(parse_host_port(unquote(address)), self._server):
+                raise StatusError(Code.PERMISSION_DENIED, refusal)
 
     async def read(self) -> bytes | None:
         message = await self._context.read()

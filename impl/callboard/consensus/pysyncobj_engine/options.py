@@ -6,6 +6,7 @@ from attrs import field, frozen
 from attrs.validators import ge
 
 from callboard.consensus.interface import EngineLimits, EngineStartError, Peer
+from callboard.transport.gate import Gate
 from callboard.transport.tls import CertificateReloader
 
 
@@ -66,6 +67,8 @@ class PysyncobjOptions:
     """Turns on mutual TLS. The certificate must name the replica, or come from Dapr's Sentry."""
     allow_plaintext: bool = False
     """Without TLS, addresses other than loopback are rejected unless this is set."""
+    gate: Gate | None = None
+    """Checks the callers of the consensus port. None admits all."""
     settings: CoreSettings = field(factory=CoreSettings)
     limits: EngineLimits = field(factory=EngineLimits)
     reconnect_ms: int = field(default=200, validator=ge(1))

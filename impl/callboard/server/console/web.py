@@ -7,6 +7,7 @@ from aiohttp import web
 from callboard.server.admin.changes import identify_operator
 from callboard.server.console.service import ConsoleService
 from callboard.transport import Code, StatusError
+from callboard.transport.gate import Gate
 from callboard.transport.http import PROXY_ADVICE, check_name, split_url
 from callboard.transport.identity import OperatorIdentity, identify_http_client
 from callboard.util.addresses import is_loopback
@@ -44,13 +45,17 @@ class ConsoleWeb:
         own_names: Accepted Host header names; see `check_name`.
         tls: Whether the port uses TLS.
         only_here: Whether to accept only loopback clients, because the cluster uses TLS but this port does not.
+        gate: Checks the clients if the cluster has no TLS.
     """
 
-    def __init__(self, service: ConsoleService, *, own_names: frozenset[str], tls: bool, only_here: bool) -> None:
+    def __init__(
+        self, service: ConsoleService, *, own_names: frozenset[str], tls: bool, only_here: bool, gate: Gate | None
+    ) -> None:
         self._service = service
         self._own_names = own_names
         self._tls = tls
         self._only_here = only_here
+        self._gate = gate
 
     def add_routes(self, router: web.UrlDispatcher) -> None:
         """Register the page and API routes."""
@@ -59,12 +64,12 @@ class ConsoleWeb:
         router.add_post("/console/{method}", self._serve_api)
 
     async def _serve_file(self, request: web.Request) -> web.Response:
-        self._check_host(request)
+        await self._admit(request)
         name, kind = FILES[request.path]
         return web.Response(text=(PAGE / name).read_text(encoding="utf-8"), content_type=kind, headers=HEADERS)
 
     async def _serve_api(self, request: web.Request) -> web.Response:
-        self._check_host(request)
+        await self._admit(request)
         if request.content_type != "application/json":
             raise web.HTTPForbidden(text="only JSON requests are allowed\n")
         origin = request.headers.get("Origin", "")
@@ -81,10 +86,18 @@ class ConsoleWeb:
         return web.Response(body=reply, content_type="application/json", headers=HEADERS)
 
     def _identify_operator(self, request: web.Request) -> str:
-        """Return the operator's name, or "" for read-only access. In a cluster without TLS, everyone is an operator."""
+        """Return the operator's name, or "" for read-only access. Without TLS, all who pass the gate are operators."""
         peer = identify_http_client(request.transport) if self._tls else None
         may_change = isinstance(peer, OperatorIdentity) if self._tls else not self._only_here
         return identify_operator(peer) if may_change else ""
+
+    async def _admit(self, request: web.Request) -> None:
+        """Raise HTTPForbidden if the client may not use the console."""
+        if self._gate is not None:
+            client, server = (request.get_extra_info(name) for name in ("peername", "sockname"))
+            if refusal := await self._gate.check(client, server):
+                raise web.HTTPForbidden(text=f"{refusal}\n")
+        self._check_host(request)
 
     def _check_host(self, request: web.Request) -> None:
         """Raise HTTPForbidden if the client address or Host header is not allowed."""
