@@ -229,7 +229,7 @@ async def test_no_file_is_created_or_changed(location: str, tmp_path: Path) -> N
     def read_files() -> dict[Path, bytes]:
         return {file: file.read_bytes() for file in tmp_path.iterdir()}
 
-    assert "there is no file" in await fail("list", "T")
+    assert "there is no file" in await fail("list", "T", f"--store={tmp_path}/missing.db")
     assert not read_files()
     await save(location, {"a": b""})
     before = read_files()
