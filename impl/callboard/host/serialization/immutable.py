@@ -29,6 +29,8 @@ def is_immutable(value: Any) -> bool:
             group = compress(level, match_class(level, kind))
             if kind is datetime:
                 parts += map(attrgetter("tzinfo"), group)
+            elif kind is frozendict:
+                parts += chain.from_iterable(chain(each, each.values()) for each in group)
             elif _is_container(kind):
                 parts += chain.from_iterable(group)
             else:
@@ -38,6 +40,6 @@ def is_immutable(value: Any) -> bool:
 
 
 def _is_container(kind: Any) -> bool:
-    """Return whether a class is `tuple`, `frozenset`, or a named tuple without other attributes."""
+    """Return whether a class is `tuple`, `frozenset`, `frozendict`, or a named tuple without other attributes."""
     is_named = getattr(kind, "__bases__", ()) == (tuple,) and hasattr(kind, "_fields") and not kind.__dictoffset__
-    return is_named or kind in (tuple, frozenset)
+    return is_named or kind in (tuple, frozenset, frozendict)

@@ -24,7 +24,15 @@ from attrs import Factory, define
 from callboard.host.common import pydantic_internals
 from callboard.host.serialization.encoding import decode_plain, encode
 from callboard.host.serialization.inspection import match_class
-from callboard.host.serialization.type_hints import ANY, COMPILED_MAX, Shape, get_attributes, is_subclass, list_members
+from callboard.host.serialization.type_hints import (
+    ANY,
+    COMPILED_MAX,
+    DICTS,
+    Shape,
+    get_attributes,
+    is_subclass,
+    list_members,
+)
 
 Step = str | int | None
 Path = tuple[Step, ...]
@@ -153,7 +161,7 @@ def _compile_edges(outer: Shape, kind: Any) -> list[_Edge] | None:
         edges = [_make_field_edge(name, step, shape.parts.get(name, ANY)) for step, name in name_steps(kind).items()]
         if _has_extras(kind):
             edges.append(_make_item_edge(ANY, dict, lambda model: pydantic_internals.get_extra(model) or {}))
-    elif issubclass(kind, (dict, *_SEQUENCES, *_SETS)):
+    elif issubclass(kind, (*DICTS, *_SEQUENCES, *_SETS)):
         is_mixed = shape.has_fields or (shape.kind is tuple and ... not in shape.parts)
         if is_mixed and not any(map(_is_relevant, shape.parts.values())):
             return []
@@ -172,11 +180,11 @@ def _make_field_edge(name: str, step: Step, shape: Shape) -> _Edge:
 
 
 def _make_item_edge(shape: Shape, kind: Any, get_items: Callable[[Any], Any] | None = None) -> _Edge:
-    is_dict = issubclass(kind, dict)
+    get_values = next((each.values for each in DICTS if issubclass(kind, each)), None)
 
     def read(owners: Iterable[Any]) -> Iterable[Any]:
         owners = map(get_items, owners) if get_items else owners
-        return chain.from_iterable(map(dict.values, owners) if is_dict else owners)
+        return chain.from_iterable(map(get_values, owners) if get_values else owners)
 
     def extend(paths: list[Path], owners: Iterable[Any]) -> list[Path]:
         steps = map(_list_steps, map(get_items, owners) if get_items else owners)
@@ -201,7 +209,7 @@ def _list_steps(collection: Any) -> Iterable[Step]:
     if isinstance(collection, _SETS):
         steps = {id(member): ~rank for rank, member in enumerate(sorted(collection, key=_spell))}
         return [steps[id(member)] for member in collection]
-    is_named = isinstance(collection, dict) and {*map(type, collection)} == {str}
+    is_named = isinstance(collection, DICTS) and {*map(type, collection)} == {str}
     return collection if is_named else range(len(collection))
 
 
@@ -209,7 +217,9 @@ def _spell(value: Any) -> bytes:
     """Return a sort key that, unlike the encoding, does not depend on the order of nested sets."""
     if isinstance(value, _SETS):
         return b"".join(sorted(map(_spell, value)))
-    if names := get_attributes(value.__class__):
+    if isinstance(value, frozendict):
+        value = list(value.items())
+    elif names := get_attributes(value.__class__):
         value = [getattr(value, name, None) for name in names]
     return b"".join(map(_spell, value)) if isinstance(value, _SEQUENCES) else encode(value)
 
@@ -243,7 +253,7 @@ class Places:
     _keys: dict[int, tuple[Any, dict[Any, Any]]] = Factory(dict)
     """A dict or set, and its keys by step. Without this, a lookup would take linear time."""
     _deferred: dict[int, dict[Path, dict[Step, Any]]] = Factory(lambda: defaultdict(dict))
-    """The new parts of tuples and frozen sets, by depth and path. Each is then rebuilt only once."""
+    """The new parts of immutable collections, by depth and path. Each is then rebuilt only once."""
 
     def get(self, path: Path) -> Any:
         """Return the part at a path, or MISSING."""
@@ -253,11 +263,11 @@ class Places:
         return part
 
     def put(self, path: Path, new: Any) -> None:
-        """Replace the part at an existing path. In a tuple or frozen set, that waits for `rebuild`."""
+        """Replace the part at an existing path. In an immutable collection, that waits for `rebuild`."""
         outer, step = self.get(path[:-1]), path[-1]
         if step is not None and pydantic_internals.is_root_model(outer):
             path, outer = (*path[:-1], None, step), outer.root
-        if isinstance(outer, tuple | frozenset):
+        if isinstance(outer, tuple | frozenset | frozendict):
             self._deferred[len(path) - 1].setdefault(path[:-1], {})[step] = new
         elif isinstance(outer, set):
             members = self._index_keys(outer)
@@ -265,7 +275,7 @@ class Places:
             outer.add(new)
             members[step] = new
         elif isinstance(outer, dict):
-            outer[step if isinstance(step, str) and step in outer else self._index_keys(outer)[step]] = new
+            outer[self._get_key(outer, step)] = new
         elif isinstance(outer, _SEQUENCES):
             outer[step] = new  # type: ignore[index]
         elif (name := name_steps(outer.__class__).get(step)) is None:
@@ -276,11 +286,13 @@ class Places:
             object.__setattr__(outer, name, new)
 
     def rebuild(self) -> None:
-        """Replace each tuple and frozen set in which `put` has replaced parts."""
+        """Replace each immutable collection in which `put` has replaced parts."""
         while self._deferred:
             for path, parts in self._deferred.pop(max(self._deferred)).items():
                 if isinstance(old := self.get(path), tuple):
                     new = getattr(old, "_make", tuple)(map(parts.get, range(len(old)), old, strict=True))
+                elif isinstance(old, frozendict):
+                    new = old | {self._get_key(old, step): part for step, part in parts.items()}
                 else:
                     new = frozenset((self._index_keys(old) | parts).values())
                 if path:
@@ -289,25 +301,27 @@ class Places:
                     self.root = new
 
     def _get_part(self, outer: Any, step: Any) -> Any:
-        if isinstance(outer, (dict, *_SEQUENCES, *_SETS)) and step is None:  # the plain form of a `RootModel`
+        if isinstance(outer, (*DICTS, *_SEQUENCES, *_SETS)) and step is None:  # the plain form of a `RootModel`
             return outer
         if isinstance(outer, _SEQUENCES):
             return outer[step] if isinstance(step, int) and 0 <= step < len(outer) else MISSING
         if isinstance(outer, _SETS):
             return self._index_keys(outer).get(step, MISSING)
-        if isinstance(outer, dict):
-            key = step if isinstance(step, str) and step in outer else self._index_keys(outer).get(step, MISSING)
-            return outer.get(key, MISSING)
+        if isinstance(outer, DICTS):
+            return outer.get(self._get_key(outer, step), MISSING)
         if (name := name_steps(outer.__class__).get(step)) is not None:
             return getattr(outer, name, MISSING)
         if pydantic_internals.is_root_model(outer):  # a path that was found in a plain form
             return self._get_part(outer.root, step)
         return (pydantic_internals.get_extra(outer) or {}).get(step, MISSING)
 
+    def _get_key(self, outer: Any, step: Step) -> Any:
+        return step if isinstance(step, str) and step in outer else self._index_keys(outer).get(step, MISSING)
+
     def _index_keys(self, outer: Any) -> dict[Any, Any]:
         if id(outer) not in self._keys:
             keys: dict[Any, Any]
-            if isinstance(outer, dict):
+            if isinstance(outer, DICTS):
                 names = zip(decode_plain(encode(list(outer))), outer, strict=True)  # as a plain form has them
                 keys = dict(enumerate(outer)) | {name: key for name, key in names if isinstance(name, str)}
             else:

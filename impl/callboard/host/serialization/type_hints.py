@@ -19,6 +19,8 @@ from callboard.host.common import pydantic_internals
 COMPILED_MAX = 4096
 """The size of each cache of compiled checks. An entry serves one class at one place of an annotation."""
 SCALARS = frozenset({str, int, float, bool, bytes, NoneType})
+DICTS = (dict, frozendict)
+"""The built-in mappings. Neither is a subclass of the other."""
 _QUALIFIERS = ("Final", "Required", "NotRequired", "ReadOnly")
 
 
@@ -132,7 +134,10 @@ def build_shape(annotation: Any, made: dict[Any, Shape] | None = None) -> Shape:
         shape.parts = {...: build_shape(arguments[0], made) if arguments else ANY}
     elif arguments:
         shape.parts = {place: build_shape(each, made) for place, each in enumerate(arguments)}
-    elif shape.kind in (list, set, frozenset, dict) or getattr(shape.kind, "__module__", "") == "collections.abc":
+    elif (
+        shape.kind in (list, set, frozenset, dict, frozendict)
+        or getattr(shape.kind, "__module__", "") == "collections.abc"
+    ):
         shape.parts = {0: ANY, 1: ANY} if is_subclass(shape.kind, Mapping) else {0: ANY}
     return shape
 
