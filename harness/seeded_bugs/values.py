@@ -45,7 +45,7 @@ def empty_collections_are_not_linked(patched: pytest.MonkeyPatch) -> None:
 @bug()
 def unset_fields_are_not_noted(patched: pytest.MonkeyPatch) -> None:
     """Every field of a pydantic model counts as set after a load."""
-    patched.setattr(notes, "_find_unset", lambda _columns: [])
+    patched.setattr(notes, "find_unset", lambda _columns: [])
 
 
 @bug()

@@ -58,7 +58,7 @@ def make_note_taker(shape: Shape) -> Callable[[Any], bytes] | None:
 
     def take_notes(value: Any) -> bytes:
         columns = list_columns(value, shape)
-        return Notes(_find_shared(columns) if shares else [], _find_unset(columns) if has_models else []).encode()
+        return Notes(_find_shared(columns) if shares else [], find_unset(columns) if has_models else []).encode()
 
     if shares or not has_optional_fields(shape.kind) or any(map(_has_models, shape.parts.values())):
         return take_notes if shares or has_models else None
@@ -95,7 +95,8 @@ def locate(columns: list[Column], addresses: Collection[int]) -> dict[int, list[
     return found
 
 
-def _find_unset(columns: list[Column]) -> list[tuple[tuple[str, ...], list[Path]]]:
+def find_unset(columns: list[Column]) -> list[tuple[tuple[str, ...], list[Path]]]:
+    """Return the unset fields of a value, in the form of `Notes.unset`."""
     found = defaultdict(list)
     for column in columns:
         if names := _list_fields(column.kind):
