@@ -21,12 +21,13 @@ import msgspec
 
 from callboard.host.actor.base import Actor
 from callboard.host.actor.definition import ActorType
+from callboard.host.actor.schemas import find_misreading
 from callboard.host.common import pydantic_internals
 from callboard.host.serialization.declaration import Declaration
 from callboard.host.serialization.encoding import format_error, has_pydantic_rules
 from callboard.host.serialization.round_trip import Codec, find_difference
 from callboard.host.serialization.type_checks import CONTAINERS, INPUTS, generate_simple_samples, make_object
-from callboard.host.serialization.type_hints import Shape, get_attributes, is_subclass
+from callboard.host.serialization.type_hints import DICTS, Shape, get_attributes, is_subclass
 
 try:
     from hypothesis import HealthCheck, given, reject, settings
@@ -121,7 +122,8 @@ def check_releases(
         data: See `check_values`.
 
     Raises:
-        AssertionError: One release loses, changes or rejects the other's state.
+        AssertionError: One release loses, changes or rejects the other's state, or the newer one would misread the
+            arguments of pending messages or the results in receipts.
         TypeError: A class is invalid or has no persistent attribute, or the type names differ.
         ValueError: No valid value could be generated.
 
@@ -141,6 +143,8 @@ def check_releases(
         if old.version == new.version:
             _compare_fields(old.codec.shape, new.codec.shape, new.name, set())
             _compare_lengths(old.codec.shape, new.codec.shape, new.name, [*(strategies or ())])
+    if problem := find_misreading(before, after):
+        raise AssertionError(problem)
 
     def check(data: st.DataObject) -> None:
         for old, new in pairs:
@@ -264,6 +268,9 @@ def _mutate(value: Any, twin: Any, change: str) -> tuple[Any, Any]:
         if isinstance(value, list):
             pairs = {"reverse lists": pairs[::-1], "drop first items": pairs[1:]}.get(change, pairs)
         return type(value)(pair[0] for pair in pairs), type(value)(pair[1] for pair in pairs)
+    if isinstance(value, frozendict) and isinstance(twin, frozendict):
+        one, other = _mutate(dict(value), dict(twin), change)
+        return frozendict(one), frozendict(other)
     names, twin_names = get_attributes(value.__class__), get_attributes(twin.__class__)
     if isinstance(value, dict) and isinstance(twin, dict):
         for key in value.keys() & twin.keys():
@@ -374,8 +381,8 @@ def _build_composite_strategy(
         made = CONTAINERS.get(kind, dict if is_subclass(kind, dict) else list)
         sizes = {"min_size": least, "max_size": limits.get("max_length", least + ITEMS_MAX * (depth < DEPTH_MAX))}
         parts = parts or {0: st.text(max_size=8)}  # a bare `deque` or `Counter` does not say what it holds
-        if made is dict:
-            return st.dictionaries(parts[0].filter(_is_key), parts.get(1, st.integers(0, 9)), **sizes)
+        if made in DICTS:
+            return st.dictionaries(parts[0].filter(_is_key), parts.get(1, st.integers(0, 9)), **sizes).map(made)
         if made in (set, frozenset):
             return st.sets(parts[0].filter(_is_key), **sizes).map(made)
         return st.lists(*parts.values(), **sizes).map(made)

@@ -3,7 +3,7 @@
 import asyncio
 from dataclasses import dataclass, make_dataclass
 from enum import Enum, Flag
-from typing import Annotated, Any, NamedTuple, TypedDict
+from typing import Annotated, Any, Literal, NamedTuple, TypedDict
 
 import msgspec
 import pydantic
@@ -11,7 +11,7 @@ import pytest
 
 from callboard.host import Actor, HostRefusedError, MemoryStore, StoreError, entries, method, persistent
 from callboard.host.actor import schemas
-from callboard.host.actor.definition import build_actor_types
+from callboard.host.actor.definition import build_actor_types, get_type_name
 from callboard.host.actor.state import Persistent
 from callboard.host.serialization.declaration import MARK
 from callboard.host.serialization.encoding import encode
@@ -92,6 +92,49 @@ async def test_anything_may_change_before_an_actor_is_stored():
     assert await register(store, counter("Ledger"), declare(Reordered)) is None
 
 
+def named(class_name, type_name, *intended):
+    return counter(class_name, type_name=type_name, intended_schema_changes=intended)
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        (counter("Account"), ("Account", "account")),
+        (named("Account", "acct"), ("Account", "account")),
+        (named("Account", "acct"), ("Account", "Account")),
+        (named("AccountV1", "Account"), ("AccountV2", "account")),
+    ],
+)
+async def test_changed_type_name_is_refused_unless_it_is_intended(old, new):
+    store, label = await fill(old), f"type_name:{get_type_name(old)}"
+    with pytest.raises(HostRefusedError, match=rf'would start empty.*intended_schema_changes = \["{label}"\]'):
+        await deploy(store, named(*new))
+    assert await deploy(store, named(*new, label)) == "0"
+    assert await register(store, named(*new)) is None, "the declaration is needed only once"
+
+
+async def test_removed_type_name_is_refused():
+    store = await fill(named("Account", "acct"))
+    assert 'intended_schema_changes = ["type_name:acct"]' in await register(store, counter("Account"))
+
+
+async def test_exchanged_type_names_are_refused():
+    store = await fill(named("Debit", "a"), named("Credit", "b"))
+    assert "exchanged their `type_name`" in await register(store, named("Debit", "b"), named("Credit", "a"))
+    assert await register(store, named("Debit", "b", "type_name:a"), named("Credit", "a")) is None
+
+
+async def test_classes_of_one_name_may_serve_several_types():
+    store = await fill(named("Shard", "a"), named("Shard", "b"))
+    assert await register(store, *(named("Shard", each) for each in "abc")) is None
+    assert await register(store, named("Shard", "b")) is None
+
+
+def test_intended_changes_must_be_a_list():
+    with pytest.raises(TypeError, match="intended_schema_changes: 'type_name:a' is not a list"):
+        build_actor_types([counter("Box", intended_schema_changes="type_name:a")])
+
+
 # -- maps
 
 
@@ -167,6 +210,22 @@ def optional_keys(*names):
     return TypedDict("Options", dict.fromkeys(names, str), total=False)
 
 
+def renamed(**names):
+    return msgspec.defstruct("Totals", [("debit", int, 0), ("credit", int, 0)], rename=names)
+
+
+def tagged(name, tag, **fields):
+    return msgspec.defstruct(name, list(fields.items()), tag=tag)
+
+
+def literal(name, tag):
+    return pydantic.create_model(name, kind=(Literal[tag], tag))
+
+
+def members(**values):
+    return Literal[*Enum("Side", values)]
+
+
 @dataclass
 class Tree:
     totals: Totals
@@ -195,6 +254,13 @@ def compare(old, new):
         (holder(coupon=str | msgspec.UnsetType), holder(voucher=str | msgspec.UnsetType)),
         (holder(a=list[str] | None), holder(a=set[str] | None)),
         (dict[str, tuple[int, ...]], dict[str, frozenset[int]]),
+        (renamed(debit="a", credit="b"), renamed(debit="b", credit="a")),
+        (renamed(), renamed(debit="credit", credit="debit")),
+        (tagged("Paid", 1) | tagged("Refunded", 2), tagged("Paid", 2) | tagged("Refunded", 1)),
+        (tagged("Paid", "p") | None, tagged("Paid", "q") | tagged("Planned", "p")),
+        (tagged("A", 1, x=Totals) | tagged("B", 2), tagged("C", 1, x=Reordered) | tagged("D", 2)),
+        (literal("Paid", 1) | literal("Refunded", 2), literal("Paid", 2) | literal("Refunded", 1)),
+        (members(BUY=1, SELL=2), members(SELL=1, BUY=2)),
     ],
 )
 def test_change_of_meaning_is_found(old, new):
@@ -217,6 +283,9 @@ def test_change_of_meaning_is_found(old, new):
         (optional_keys("coupon", "voucher"), optional_keys("coupon")),
         (holder(a=list[str]), holder(a=tuple[str, ...], b=set[str])),
         (set[str], list[str]),
+        (renamed(), msgspec.defstruct("Totals", [("spent", int), ("credit", int)], rename={"spent": "debit"})),
+        (tagged("Paid", 1) | tagged("Refunded", 2), tagged("New", 3) | tagged("Returned", 2) | tagged("Paid", 1)),
+        (literal("Paid", 1) | literal("Refunded", 2), literal("Refunded", 2) | literal("Paid", 1)),
     ],
 )
 def test_harmless_change_is_accepted(old, new):
@@ -237,6 +306,19 @@ async def test_stored_record_is_stable():
         "maps_ever": [],
         "layouts": {"version 1 of its state": [nodes]},
     }
+
+
+async def test_record_of_release_2_0_gains_the_tags():
+    events = list[(paid := tagged("Paid", 1)) | tagged("Refunded", 2)]
+    store = await fill(declare(events, lambda _: [paid()]))
+    nodes = [{"name": "", "parts": {"": [1]}}, {"name": "list", "array": "sequence"}]
+    record = {"methods": ["change", "show"], "state": "list", "fields": [], "maps": [], "maps_ever": []}
+    former = msgspec.json.encode(record | {"layouts": {"version 1 of its state": [nodes]}})
+    assert await store.save_class("default", "Box", former, replaces=(await store.load_classes("default"))["Box"])
+    assert await register(store, declare(events)) is None
+    problem = await register(store, declare(list[tagged("Paid", 2) | tagged("Refunded", 1)]))
+    assert "a stored `Paid` would be read as `Refunded`" in problem
+    assert "`version`" in problem
 
 
 async def test_record_keeps_a_limited_number_of_layouts():

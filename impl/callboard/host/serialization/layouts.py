@@ -1,13 +1,14 @@
 """Describes and compares those parts of a stored type whose meaning the stored values do not show.
 
 A value names its fields, so a load can detect most changes of a class. It cannot detect that the fields of a tuple or
-the members of an enum have traded places, that a list has become a set, or that a class has renamed a field which it
-can do without.
+the members of an enum have traded places, that two classes have traded their tags or two attributes their encoded
+names, that a list has become a set, or that a class has renamed a field which it can do without.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from enum import Enum
+from operator import attrgetter
 from typing import Any, Literal, Union
 
 import msgspec
@@ -22,28 +23,37 @@ class Node(msgspec.Struct, omit_defaults=True):
 
     name: str
     codes: dict[str, str] = {}
-    """What is stored instead of each name: a field's position, or a member's value."""
+    """What is stored instead of each name: a field's position or encoded name, or a member's value."""
     open_fields: list[str] = []
-    """The fields of a class that keeps undeclared ones or may omit some, and has no validator to migrate them."""
+    """The fields of a class in which decoding would not notice a rename, and which has no validator to migrate them."""
     array: Literal["", "sequence", "set"] = ""
     """What a stored array is read as."""
     parts: dict[str, list[int]] = {}
     """The nodes that can be in each field or item, as indexes into the layout."""
+    tag: str = ""
+    """What tells a class from the other members of a union."""
 
 
 Layout = list[Node]
 """A graph, because types can be recursive. Its first node holds the stored type."""
 
 
-def build_layout(shape: Shape) -> Layout:
-    """Return the layout of an annotation, which is empty if its stored values describe themselves."""
-    shapes = list(_list_alternatives(shape))
+def build_layout(shape: Shape, *, is_state: bool = True) -> Layout:
+    """Return the layout of an annotation, which is empty if its stored values describe themselves.
+
+    Args:
+        shape: The annotation.
+        is_state: Whether the values are state or entries. Unlike a load, a call does not look for renamed fields.
+    """
+    nodes = {each: _describe(each, is_state=is_state) for each in shape.walk()}
+    telling = {each for each, node in nodes.items() if node != Node(node.name)}
+    shapes = list(_list_alternatives(shape, telling))
     indexes = {each: index for index, each in enumerate(shapes, start=1)}
     layout = [Node("", parts={"": list(indexes.values())})] if shapes else []
     for each in shapes:
-        node = _describe(each)
+        node = nodes[each]
         for key, part in _name_parts(each):
-            for member in _list_alternatives(part):
+            for member in _list_alternatives(part, telling):
                 if member not in indexes:
                     shapes.append(member)
                     indexes[member] = len(shapes)
@@ -52,8 +62,9 @@ def build_layout(shape: Shape) -> Layout:
     return layout
 
 
-def _describe(shape: Shape) -> Node:
-    node = Node(getattr(shape.kind, "__name__", ""), _list_codes(shape.kind), _list_open_fields(shape))
+def _describe(shape: Shape, *, is_state: bool) -> Node:
+    name = getattr(shape.kind, "__name__", "")
+    node = Node(name, _list_codes(shape), _list_open_fields(shape, is_state=is_state), tag=_read_tag(shape))
     if shape.parts and not shape.has_fields and is_subclass(shape.kind, Sequence):
         node.array = "sequence"
     elif is_subclass(shape.kind, AbstractSet):
@@ -61,13 +72,13 @@ def _describe(shape: Shape) -> Node:
     return node
 
 
-def _list_alternatives(shape: Shape, outer: tuple[Shape, ...] = ()) -> dict[Shape, None]:
-    """Return the members of a union, or the shape itself, if they contain anything to record."""
-    if shape in outer or all(node == Node(node.name) for node in map(_describe, shape.walk())):
+def _list_alternatives(shape: Shape, telling: set[Shape], outer: tuple[Shape, ...] = ()) -> dict[Shape, None]:
+    """Return the members of a union, or the shape itself, if they contain any of the shapes that must be recorded."""
+    if shape in outer or telling.isdisjoint(shape.walk()):
         return {}
     if shape.kind is not Union and not pydantic_internals.is_root_model(shape.kind):
         return {shape: None}
-    return {each: None for part in shape.parts.values() for each in _list_alternatives(part, (*outer, shape))}
+    return {each: None for part in shape.parts.values() for each in _list_alternatives(part, telling, (*outer, shape))}
 
 
 def _name_parts(shape: Shape) -> Iterator[tuple[str, Shape]]:
@@ -86,17 +97,31 @@ def _is_positional(kind: Any) -> bool:
     return is_array or (is_subclass(kind, tuple) and hasattr(kind, "_fields"))
 
 
-def _list_codes(kind: Any) -> dict[str, str]:
+def _list_codes(shape: Shape) -> dict[str, str]:
+    kind = shape.kind
+    if kind is Literal:
+        return {each.name: encode(each.value).hex() for each in shape.choices if isinstance(each, Enum)}
     if is_subclass(kind, Enum):  # without aliases such as `LATEST` or `ALL`, which are meant to change
         return {member.name: encode(member.value).hex() for member in kind}
-    names = getattr(kind, "__struct_fields__", getattr(kind, "_fields", ())) if _is_positional(kind) else ()
-    return {name: str(position) for position, name in enumerate(names)}
+    if _is_positional(kind):
+        return {name: str(position) for position, name in enumerate(shape.parts)}
+    return dict(get_attributes(kind) or {}) if is_subclass(kind, msgspec.Struct) else {}
 
 
-def _list_open_fields(shape: Shape) -> list[str]:
+def _read_tag(shape: Shape) -> str:
+    """Return a struct's tag, or else the values of the `Literal` fields by which pydantic selects a class."""
+    if is_subclass(shape.kind, msgspec.Struct):
+        tags = {shape.kind.__struct_config__.tag} - {None}
+    else:
+        tags = {choice for part in shape.parts.values() for choice in part.choices} if shape.has_fields else set()
+    return ",".join(sorted(encode(each).hex() for each in tags))
+
+
+def _list_open_fields(shape: Shape, *, is_state: bool) -> list[str]:
     is_open = pydantic_internals.is_model(shape.kind) and shape.kind.model_config.get("extra") == "allow"
     may_omit = shape.has_fields and (is_typed_dict(shape.kind) or any(map(_may_be_unset, shape.parts.values())))
-    if not (is_open or may_omit) or pydantic_internals.reads_raw_fields(shape.kind, shape.metadata):
+    is_unchecked = shape.has_fields and not is_state
+    if not (is_open or may_omit or is_unchecked) or pydantic_internals.reads_raw_fields(shape.kind, shape.metadata):
         return []
     return sorted(name for name, _ in _name_parts(shape))
 
@@ -114,6 +139,8 @@ def find_conflict(old: Layout, new: Layout) -> str | None:
         if problem := _compare(before, after):
             return problem
         for key in filter(after.parts.__contains__, before.parts):
+            if swap := _find_swap(_list_tags(old, before.parts[key]), _list_tags(new, after.parts[key])):
+                return f"a stored `{swap[0]}` would be read as `{swap[1]}`. Restore the former tags"
             for pair in _match(old, before.parts[key], new, after.parts[key]):
                 if pair not in seen:
                     seen.add(pair)
@@ -121,14 +148,26 @@ def find_conflict(old: Layout, new: Layout) -> str | None:
     return None
 
 
-def _compare(old: Node, new: Node) -> str | None:
-    old_names, new_names = ({code: name for name, code in each.codes.items()} for each in (old, new))
-    for name, code in old.codes.items():
-        if new.codes.get(name, code) == code:
+def _list_tags(layout: Layout, members: list[int]) -> dict[str, str]:
+    return {layout[each].name: layout[each].tag for each in members if layout[each].tag}
+
+
+def _find_swap(old: dict[str, str], new: dict[str, str]) -> tuple[str, str] | None:
+    """Given the code of each name, return a name that was stored and the one under which it would be read."""
+    old_names, new_names = ({code: name for name, code in each.items()} for each in (old, new))
+    for name, code in old.items():
+        if new.get(name, code) == code:
             continue
-        if code in new_names or new.codes[name] in old_names:
-            stored, read = (name, new_names[code]) if code in new_names else (old_names[new.codes[name]], name)
-            return f"{new.name} would read the stored `{stored}` as `{read}`. Restore the former order or values"
+        if code in new_names:
+            return name, new_names[code]
+        if new[name] in old_names:
+            return old_names[new[name]], name
+    return None
+
+
+def _compare(old: Node, new: Node) -> str | None:
+    if swap := _find_swap(old.codes, new.codes):
+        return f"{new.name} would read the stored `{swap[0]}` as `{swap[1]}`. Restore the former order, values or names"
     removed, added = sorted({*old.open_fields} - {*new.open_fields}), sorted({*new.open_fields} - {*old.open_fields})
     if removed and added:
         return f"{new.name} replaces `{removed[0]}` by `{added[0]}`, which would start empty. Declare both"
@@ -138,12 +177,12 @@ def _compare(old: Node, new: Node) -> str | None:
 
 
 def _match(old: Layout, before: list[int], new: Layout, after: list[int]) -> list[tuple[int, int]]:
-    """Pair the members of two unions by name. If one member is left in each, it was renamed."""
-    pairs, left, right = [], [], list(after)
-    for one in before:
-        if (other := next((each for each in right if new[each].name == old[one].name), None)) is None:
-            left.append(one)
-        else:
-            right.remove(other)
-            pairs.append((one, other))
+    """Pair the members of two unions by name, and then by tag. If one member is left in each, it was renamed."""
+    pairs, left, right = [], list(before), list(after)
+    for identify in (attrgetter("name", "tag"), attrgetter("name"), attrgetter("tag")):
+        for one in [each for each in left if identify(old[each])]:
+            if (other := next((each for each in right if identify(new[each]) == identify(old[one])), None)) is not None:
+                left.remove(one)
+                right.remove(other)
+                pairs.append((one, other))
     return [*pairs, (left[0], right[0])] if len(left) == len(right) == 1 else pairs

@@ -1,0 +1,130 @@
+"""A pydantic result keeps its unset fields, and every decoder reads the same values as without them."""
+
+from collections.abc import AsyncIterator
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from enum import StrEnum
+from typing import NamedTuple
+from uuid import UUID, uuid4
+
+import msgspec
+import pytest
+from pydantic import BaseModel, Field, RootModel, create_model
+
+from callboard.host import Actor, method, persistent
+from callboard.host.actor.definition import ActorType
+from callboard.host.serialization.encoding import decode_plain, encode_message
+from callboard.testing import ActorTestCluster
+
+
+class Patch(BaseModel, extra="forbid"):
+    name: str = ""
+    email: str = "none"
+    note: str | None = None
+    tags: list[str] = Field(default_factory=list)
+    id: UUID = Field(default_factory=uuid4)
+
+
+class Outer(BaseModel):
+    patch: Patch = Patch(name="default")
+    number: int = 0
+    data: bytes = b""
+    when: datetime | None = None
+
+
+@dataclass
+class Held:
+    patch: Patch
+
+
+class Row(msgspec.Struct, array_like=True, tag=True):
+    patch: Patch
+
+
+class Renamed(msgspec.Struct, rename={"patch": "p"}):
+    patch: Patch
+
+
+class Named(NamedTuple):
+    number: int
+    patch: Patch
+
+
+class Color(StrEnum):
+    RED = "red"
+
+
+def inspect_method(kind):
+    async def get(self) -> kind: ...
+
+    return ActorType.from_class(type("Box", (Actor,), {"get": method(get)})).methods["get"]
+
+
+@pytest.mark.parametrize(
+    ("kind", "wrap", "unwrap"),
+    [
+        (Patch | None, lambda each: each, lambda each: each),
+        (list[Patch], lambda each: [Patch(email="a")] * 20 + [each], lambda each: each[20]),
+        (dict[str, Patch], lambda each: {"email": Patch(), "x" * 300: each}, lambda each: each["x" * 300]),
+        (dict[int, Patch], lambda each: {1: Patch(), 0: each}, lambda each: each[0]),
+        (dict[Color, Patch], lambda each: {Color.RED: each}, lambda each: each[Color.RED]),
+        (frozendict[str, Patch], lambda each: frozendict(a=each), lambda each: each["a"]),
+        (RootModel[list[Patch]], lambda each: RootModel[list[Patch]]([each]), lambda each: each.root[0]),
+        (list[RootModel[Patch]], lambda each: [RootModel[Patch](each)], lambda each: each[0].root),
+        (Named, lambda each: Named(1, each), lambda each: each.patch),
+        *((kind, kind, lambda each: each.patch) for kind in (Held, Row, Renamed)),
+    ],
+)
+def test_model_keeps_its_unset_fields_anywhere(kind, wrap, unwrap):
+    called, patch = inspect_method(kind), Patch(name="")
+    patch.tags.append("changed in place")
+    payload = called.encode_result(value := wrap(patch))
+    back = called.decode_result(payload)
+    assert back == value
+    assert unwrap(back).model_fields_set == {"name"}
+    assert decode_plain(payload) == decode_plain(encode_message(value)), "other callers see no difference"
+
+
+@pytest.mark.parametrize(
+    "given",
+    [
+        {},
+        {"number": 2**70},
+        {"data": b"\xda\x00\x06number"},
+        {"when": datetime.fromisoformat("2027-01-01T00:00+02:00")},
+    ],
+)
+def test_unset_field_may_hold_a_model_beside_any_value(given):
+    called = inspect_method(Outer)
+    back = called.decode_result(called.encode_result(Outer(**given)))
+    assert (back.model_dump(exclude_unset=True), back.patch.model_fields_set) == (given, {"name"})
+
+
+def test_caller_with_another_default_gets_the_value_of_the_host():
+    old, new = (create_model("Page", size=(int, size)) for size in (10, 20))
+    back = inspect_method(new).decode_result(inspect_method(old).encode_result(old()))
+    assert (back.size, back.model_fields_set) == (10, set())
+
+
+class Draft(Actor):
+    runs = persistent(int)
+
+    @method(idempotent=timedelta(hours=1))
+    async def take(self) -> Patch:
+        self.runs += 1
+        return Patch(name=str(self.runs))
+
+    @method
+    async def stream(self) -> AsyncIterator[Patch]:
+        yield await self.context.actor(Draft, "other", idempotency_key="k").take()
+
+
+async def test_answer_from_a_receipt_and_a_stream_keep_them_too():
+    async with ActorTestCluster([Draft], hosts=2) as cluster:
+        draft = cluster.client.actor(Draft, "a", idempotency_key="k")
+        first = await draft.take()
+        await cluster.move(Draft, "a")
+        repeated = await draft.take()
+        streamed = [each async for each in cluster.client.actor(Draft, "a").stream()]
+    assert repeated == first
+    assert [each.model_dump(exclude_unset=True) for each in (first, repeated, *streamed)] == [{"name": "1"}] * 3
