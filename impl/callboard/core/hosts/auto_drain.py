@@ -8,6 +8,9 @@ drain nobody while the leader itself is new or slow. `RECOVERY_PERIODS` of healt
 host; each drain doubles that wait, unless the limits keep a faulty host in service. A silent host is not observed: the
 failure timeout removes it.
 
+A host that has interrupted a blocking turn has found the cause of its late renewal and its silent port, and ended it. A
+drain would only pass that turn on to the next host, so those two faults do not count for `EXCUSED_PERIODS`.
+
 Times are in probe periods (`probe_period_ms`, one second by default). The evidence belongs to one leader; only the
 decisions are replicated.
 """
@@ -26,6 +29,8 @@ from callboard.core.state.table_view import HostEntry
 CONFIRM_PERIODS = 3
 """The faulty time required for a drain, and the minimum span from the first to the last faulty observation. This
 outlasts a single pause, and gives a shared fault time to appear on other hosts."""
+EXCUSED_PERIODS = 5
+"""Long enough for the witnesses to repeat their probes, and to report the results."""
 SETTLE_PERIODS = 6
 """How long a shared fault may take to appear on a new member. Until then, the member does not count as healthy."""
 RECOVERY_PERIODS = 15
@@ -68,6 +73,7 @@ class Evidence:
         faults: The faults in the last observation.
         recent: All faults since the evidence was last cleared. The first was observed at `since_ms`.
         settled_ms: When the absence of faults starts to count as evidence of health.
+        excused_until_ms: Until when an interrupted turn explains the faults LEASE and PORT.
     """
 
     observed_ms: int
@@ -79,6 +85,7 @@ class Evidence:
     since_ms: int = 0
     faulty_ms: int = 0
     healthy_ms: int = 0
+    excused_until_ms: int = -NEVER_MS
 
 
 @define(eq=False)
@@ -142,6 +149,8 @@ class DrainPolicy:
         if report is not None:
             evidence.renewed_ms = now_ms
             self._replace_report(name, report)
+            if report.was_interrupted:
+                evidence.excused_until_ms = now_ms + EXCUSED_PERIODS * self.period_ms
         evidence.faults = self._find_faults(name)
         if evidence.faults:
             self._suspects.add(name)
@@ -158,9 +167,12 @@ class DrainPolicy:
             evidence.recent.clear()
 
     def _find_faults(self, name: str) -> tuple[HostFault, ...]:
-        found = set(self._evidence[name].report.faults)
+        evidence = self._evidence[name]
+        found = set(evidence.report.faults)
         if len(self._list_accusers(name)) >= WITNESSES:
             found.add(HostFault.PORT)
+        if evidence.observed_ms < evidence.excused_until_ms:
+            found -= {HostFault.LEASE, HostFault.PORT}
         return tuple(each for each in HostFault if each in found) if found else ()
 
     # ---- witnesses
