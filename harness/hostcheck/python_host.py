@@ -1,6 +1,7 @@
 """callboard's own host, as the program that "Testing a host" in spec/protocol.md describes."""
 
 import asyncio
+import signal
 import time
 from contextlib import suppress
 from datetime import timedelta
@@ -50,6 +51,8 @@ class Adder(Sleeper):
 
 async def main() -> None:
     """Serve until SIGTERM. `Host` reads the environment itself."""
+    # With this signal taken, the host cannot interrupt the blocking turn that must outlast its lease.
+    signal.signal(signal.SIGURG, lambda *_: None)
     async with Host(actors=[Sleeper, Adder], name="python", store=MemoryStore()) as host:
         await host.serve_until_signal()
 

@@ -5,6 +5,7 @@ no custom collectors, and one worker that scraped the others would hide them all
 """
 
 import asyncio
+from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 
@@ -20,6 +21,7 @@ from callboard.host.common.logs import get_logger
 from callboard.host.common.stats import CallStats
 from callboard.host.health import Health
 from callboard.host.runtime.owned.supervisor import KeySupervisor
+from callboard.host.runtime.turns.blocks import TurnBlocks
 from callboard.host.settings import PORT_RETRY_S, parse_port_range
 from callboard.transport.http import PROBES, HttpPort
 from callboard.transport.listener import AddressError, PortInUseError
@@ -51,10 +53,12 @@ class HostMetrics(Collector):
         *,
         failure: Callable[[], str | None],
         owned: Sequence[KeySupervisor],
+        blocks: TurnBlocks,
     ) -> None:
         """Create the collector. `failure` returns the RPC server's fatal error, if any."""
         self._failure = failure
         self._owned = owned
+        self._blocks = blocks
         self._health = health
         self._stats = stats
         self._calls = calls
@@ -83,6 +87,7 @@ class HostMetrics(Collector):
         yield running
         yield from _collect_actor_types(stats)
         yield from _collect_owned_keys(self._owned)
+        yield _collect_paused_requests(self._blocks)
         ended = CounterMetricFamily("callboard_host_deactivations", "Activations that ended", labels=["reason"])
         for reason, count in tuple(stats.deactivations.items()):
             ended.add_metric([reason], count)
@@ -215,6 +220,14 @@ def _collect_owned_keys(supervisors: Iterable[KeySupervisor]) -> Iterable[Metric
     return keys, failing
 
 
+def _collect_paused_requests(blocks: TurnBlocks) -> Metric:
+    what = "Requests that this host rejects because they have blocked its event loop repeatedly"
+    paused = GaugeMetricFamily("callboard_host_paused_requests", what, labels=["actor_type", "actor_id", "method"])
+    for (key, method), count in Counter(blocks.list_paused()).items():
+        paused.add_metric([key.actor_type, key.actor_id, method], count)
+    return paused
+
+
 def _collect_actor_types(stats: Stats) -> Iterable[Metric]:
     by_type, by_method = ["actor_type"], ["actor_type", "method"]
     active = GaugeMetricFamily("callboard_host_active_actors", "Active actors", labels=by_type)
@@ -222,6 +235,8 @@ def _collect_actor_types(stats: Stats) -> Iterable[Metric]:
     waits = HistogramMetricFamily("callboard_host_wait_seconds", "How long calls waited", labels=by_type)
     runs = HistogramMetricFamily("callboard_host_turn_seconds", "How long turns ran", labels=by_method)
     failed = CounterMetricFamily("callboard_host_failed_turns", "Turns that raised an exception", labels=by_method)
+    what = "Turns that were interrupted because they blocked the event loop"
+    interrupted = CounterMetricFamily("callboard_host_interrupted_turns", what, labels=by_method)
     what = "Calls that got their answer from a receipt"
     replayed = CounterMetricFamily("callboard_host_replayed_answers", what, labels=by_method)
     for kind, of_type in stats.types.items():
@@ -231,9 +246,10 @@ def _collect_actor_types(stats: Stats) -> Iterable[Metric]:
         for name, method in tuple(of_type.methods.items()):
             runs.add_metric([kind, name], method.runs.list_buckets(), method.runs.total_s)
             failed.add_metric([kind, name], method.failed)
+            interrupted.add_metric([kind, name], method.interrupted)
             replayed.add_metric([kind, name], method.replayed)
     what = "Time from sending a message until it took effect, by the sender's type"
     ages = HistogramMetricFamily("callboard_host_message_age_seconds", what, labels=by_type)
     for kind, histogram in stats.message_ages.items():
         ages.add_metric([kind], histogram.list_buckets(), histogram.total_s)
-    return active, waiting, waits, runs, failed, replayed, ages
+    return active, waiting, waits, runs, failed, interrupted, replayed, ages

@@ -41,7 +41,7 @@ async def test_a_stall_is_recorded_once_with_its_cause(
     detector.record_tick(now_ms, "host")
     if in_turn:
         queue = FairQueue(system.clock, TimerQueue(), system.cpu_s)
-        monitor = TurnMonitor(system.clock, queue, CpuMeter(), lambda _: None)
+        monitor = TurnMonitor(system.clock, queue, CpuMeter(), lambda _: None, lambda *_: RuntimeError())
         await monitor.run(work(), turn, now_ms)
     else:
         await work()
@@ -89,7 +89,8 @@ async def test_log_names_code_while_it_still_blocks_and_once_for_each_stall(
     monkeypatch.setattr(watchdog, "INTERVAL_S", 0.02)
     logged: list[list[str]] = []
     system, turn = System(), Turn(ActorKey("default", "Parser", "a"), "parse")
-    monitor = TurnMonitor(system.clock, FairQueue(system.clock, TimerQueue(), system.cpu_s), CpuMeter(), lambda _: None)
+    queue = FairQueue(system.clock, TimerQueue(), system.cpu_s)
+    monitor = TurnMonitor(system.clock, queue, CpuMeter(), lambda _: None, lambda *_: RuntimeError())
     watchdog.watch_loop("a")
     for _ in range(2):
         if place == "callback":
