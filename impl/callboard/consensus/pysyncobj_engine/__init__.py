@@ -10,8 +10,9 @@ Read from the outside in: `engine` (asyncio), `transport` (links between replica
 
 import _socket
 import socket
+from importlib import import_module
 
-import pysyncobj  # noqa: F401
-
-# The import replaces this function in the whole process, with one that works only on Windows (P1 in DEFECTS.md).
+# The import replaces `inet_ntop` in the whole process, with one that works only on Windows (P1 in DEFECTS.md). With
+# PYTHON_LAZY_IMPORTS=all, an import statement would do that only after the repair.
+import_module("pysyncobj")
 socket.inet_ntop = _socket.inet_ntop
