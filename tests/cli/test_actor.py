@@ -326,3 +326,27 @@ async def test_a_stuck_message_is_shown_and_can_be_dropped(location: str) -> Non
     assert "has no pending message m0" in await fail("drop-message", "Order", "17", "m0", "--yes")
     left = await read("show", "Order", "17")
     assert (left["reminders"], [each["id"] for each in left["messages"]]) == ([], ["m1"])
+
+
+@pytest.mark.slow
+@both_stores
+async def test_failing_reminder_is_shown_with_its_error(location: str) -> None:
+    failures = asyncio.Queue[None]()
+
+    class Broken(Actor):
+        @method
+        async def set(self) -> None:
+            await self.context.remind("pay", due_ms=0)
+
+        async def on_reminder(self, name: str, payload: bytes) -> None:
+            failures.put_nowait(None)
+            raise ValueError("no price for \0 \udcff " + "é" * 1000)
+
+    async with run_replica() as replica, make_host(replica, "h", Broken, store=create_store(location)) as host:
+        await host.client.actor(Broken, "a", timeout_ms=60_000).set()
+        async with asyncio.timeout(60):
+            for _ in range(2):
+                await failures.get()
+    [reminder] = (await read("show", "Broken", "a"))["reminders"]
+    assert re.fullmatch(r"ValueError: no price for \\x00 \\udcff é{200,300}", reminder["error"])
+    assert re.search("last error +ValueError: no price", (await run("actor", "show", "Broken", "a")).stdout)

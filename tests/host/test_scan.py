@@ -165,3 +165,33 @@ async def test_only_a_namespace_that_hosts_have_used_can_be_empty(policy: Policy
         assert await collect(scan_entries(cluster.store, "default", Wallet, Wallet.payments)) == []
         with pytest.raises(StoreError, match="no host has used store MemoryStore for namespace 'other'"):
             await collect(scan_entries(cluster.store, "other", Wallet, Wallet.payments))
+
+
+async def test_a_scan_continues_after_an_unreadable_value_and_skips_nothing_else() -> None:
+    @dataclass
+    class Even:
+        cents: int = 0
+
+        def __post_init__(self) -> None:
+            if self.cents % 2:
+                raise ValueError("odd")
+
+    class Strict(Actor):
+        type_name = "Wallet"
+        balance = persistent(Even)
+        payments = entries("payments", int, Even)
+
+    async with ActorTestCluster([Wallet]) as cluster:
+        for actor_id, amounts in {"a": [2], "b": [1, 4, 5, 7], "c": [6]}.items():
+            await cluster.client.actor(Wallet, actor_id).pay(amounts)
+    for scan, attribute, part in ((scan_state, Strict.balance, "b has"), (scan_entries, Strict.payments, "b, key 1,")):
+        found = []
+
+        async def read(after: str, scan=scan, attribute=attribute, found=found) -> None:
+            async for *_, value in scan(cluster.store, "default", Strict, attribute, after=after):
+                found.append(value.cents)
+
+        with pytest.raises(StateError, match=f"Wallet/{part}") as caught:
+            await read("")
+        await read(caught.value.actor_id)
+        assert found == ([2, 6] if scan is scan_state else [2, 4, 6])

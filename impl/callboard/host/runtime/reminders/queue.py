@@ -23,7 +23,7 @@ class QueueEntry:
 
     Attributes:
         failures: Consecutive failed deliveries on this host.
-        raised: The class name of the exception with which the actor failed the last delivery, if it did.
+        raised: The class name and text of the exception with which the actor failed the last delivery, if it did.
         lost: Consecutive attempts that were lost with their hosts.
         again: The reminder's token, if `due_ms` overrides an incorrect stored time.
         seen: The reminder as this host has written or scanned it. It may be outdated, which its token shows.
