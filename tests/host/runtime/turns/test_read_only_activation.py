@@ -161,6 +161,31 @@ async def test_subscription_outlives_the_first_writes(kind: type[Account]) -> No
         assert await account.read() == ["opened", "paid", "hello", "bill"]
 
 
+async def test_changes_that_wait_are_bounded() -> None:
+    class Logger(Actor):
+        lines = persistent(int)
+        log = entries("log", int, str)
+
+        async def on_activate(self) -> None:
+            self.context.start_timer("log", self.add_lines, due_ms=100, period_ms=100)
+
+        async def add_lines(self) -> None:
+            for _ in range(400):
+                self.lines += 1
+                await self.log.put(self.lines, "")
+
+        @method(read_only=True)
+        async def count(self) -> tuple[int, int]:
+            return self.lines, len(await self.log.scan(limit=1000))
+
+    async with ActorTestCluster([Logger]) as cluster:
+        logger = cluster.client.actor(Logger, "a")
+        await logger.count()
+        await cluster.advance(450)
+        assert await logger.count() == (800, 800)
+        assert not await is_stored(cluster, Logger)
+
+
 class Counter(Actor):
     activations = persistent(int)
 
