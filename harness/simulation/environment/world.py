@@ -304,6 +304,7 @@ class World(ABC):
             self.random(f"{node} {life}"),
             process_id=int,
             cpu_s=lambda: self.loop.computed_s,
+            read_memory=tuple,
             abort_process=lambda: self.report_violation("NoUnexpectedErrors", f"{node} aborts its process"),
         )
 
