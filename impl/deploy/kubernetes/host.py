@@ -2,11 +2,9 @@
 
 import os
 
-from callboard.host import Actor, Host, HostSettings, PostgresStore, RuntimeLimits, method, persistent, run
+from callboard.host import Actor, Host, HostSettings, PostgresStore, method, persistent, run
 
-# Active actors stay in memory, and the default of 250,000 would exceed the pod's 1 GiB. This many fill less than half
-# of it if each has 2 KB of state. For larger ones, see "Size a host's memory" in the guide's page on Kubernetes.
-SETTINGS = HostSettings(metrics="0.0.0.0:9464", limits=RuntimeLimits(activations_max=25_000))
+SETTINGS = HostSettings(metrics="0.0.0.0:9464")
 
 
 class Counter(Actor):

@@ -49,7 +49,7 @@ spec:
           securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
           resources:
             requests: {cpu: 500m, memory: 256Mi}
-            limits: {memory: 1Gi} # change it together with activations_max in host.py
+            limits: {memory: 1Gi} # a host deactivates idle actors to stay below this
           volumeMounts:
             - {name: tls, mountPath: /tls, readOnly: true}
             - {name: tmp, mountPath: /tmp}
