@@ -10,12 +10,16 @@
 (* records it. A crash can come between a write and that record. Only a      *)
 (* changed id then rejects a copy that was made just before the write.       *)
 (*                                                                           *)
+(* The counter in a hello is old when it arrives, and a slow host may never  *)
+(* keep up with busy members. So the leader demands a fixed number: the one  *)
+(* that it knew at the first hello. Only a store in use can catch up to it.  *)
+(*                                                                           *)
 (* Not modelled: leases and tokens, which let only one host write at a time, *)
 (* database failovers, which reset the recorded counter, and the delay of    *)
 (* the hosts' reports to the leader.                                         *)
 (*                                                                           *)
 (* In the code: core/state/store_owners.py, core/hosts/store_copies.py and   *)
-(* host/stores/identity.py.                                                  *)
+(* host/stores/identity.py. server/hosts/stores.py keeps the demands.        *)
 EXTENDS Naturals
 
 CONSTANTS
@@ -28,17 +32,22 @@ CONSTANTS
 VARIABLES
   \* @owner: host
   wrote,      \* host: whether it has written since it last advanced the counter
+  starts,     \* host: the store with which it is trying to join, or None
+  seen,       \* host: the counter in its hello, or Unread
   \* @owner: network
   uses,       \* host: its store, or None while it is stopped
   recorded,   \* the highest counter that a host has reported
+  demanded,   \* host: the counter that the leader has asked it to reach, or 0
   acked,      \* the number of writes that callers have seen acknowledged
   id,         \* store: its id, or None while it does not exist
   data,       \* store: the writes that it holds
   progress    \* store: its counter
 
-vars == <<uses, wrote, recorded, acked, id, data, progress>>
+joining == <<starts, seen, demanded>>
+vars == <<joining, uses, wrote, recorded, acked, id, data, progress>>
 
 None == "none"
+Unread == Writes + 1
 Stores == {"original", "copy"}
 NamespaceId == "first"
 UnwantedId == IF ChangesId THEN "changed" ELSE NamespaceId
@@ -46,6 +55,9 @@ UnwantedId == IF ChangesId THEN "changed" ELSE NamespaceId
 Init ==
     /\ uses = [h \in Hosts |-> None]
     /\ wrote = [h \in Hosts |-> FALSE]
+    /\ starts = [h \in Hosts |-> None]
+    /\ seen = [h \in Hosts |-> Unread]
+    /\ demanded = [h \in Hosts |-> 0]
     /\ recorded = 0
     /\ acked = 0
     /\ id = [s \in Stores |-> IF s = "original" THEN NamespaceId ELSE None]
@@ -53,15 +65,47 @@ Init ==
     /\ progress = [s \in Stores |-> 0]
 
 -----------------------------------------------------------------------------
-\* A host starts with either address.
+\* A host starts with either address, and reads the counter for its hello.
+\* @actor: host h
+Read(h, s) ==
+    /\ uses[h] = None /\ id[s] # None
+    /\ starts[h] \in {None, s} /\ seen[h] = Unread
+    /\ starts' = [starts EXCEPT ![h] = s]
+    /\ seen' = [seen EXCEPT ![h] = progress[s]]
+    /\ UNCHANGED <<demanded, uses, wrote, recorded, acked, id, data, progress>>
+
+\* The members may have advanced the counter since that read, so the leader asks for another one.
+\* @actor: host h
+ReadAgain(h) ==
+    /\ seen[h] < recorded /\ demanded[h] = 0
+    /\ demanded' = [demanded EXCEPT ![h] = recorded]
+    /\ seen' = [seen EXCEPT ![h] = Unread]
+    /\ UNCHANGED <<starts, uses, wrote, recorded, acked, id, data, progress>>
+
+IsRefused(h) == seen[h] < demanded[h]
+
+\* A host that joins alone may bring the other store, so what was demanded of others no longer suffices.
 \* @actor: host h
 Join(h, s) ==
-    /\ uses[h] = None
+    /\ starts[h] = s /\ seen[h] # Unread
     /\ id[s] = NamespaceId
     /\ \A other \in Hosts : uses[other] \in {None, s}
-    /\ progress[s] >= recorded
+    /\ seen[h] >= (IF demanded[h] > 0 THEN demanded[h] ELSE recorded)
     /\ uses' = [uses EXCEPT ![h] = s]
+    /\ starts' = [starts EXCEPT ![h] = None]
+    /\ seen' = [seen EXCEPT ![h] = Unread]
+    /\ LET isAlone == \A other \in Hosts : uses[other] = None
+       IN demanded' = [g \in Hosts |-> IF g = h \/ isAlone THEN 0 ELSE demanded[g]]
     /\ UNCHANGED <<wrote, recorded, acked, id, data, progress>>
+
+\* A starting host exits, as when it is refused.
+\* @actor: host h
+GiveUp(h) ==
+    /\ starts[h] # None
+    /\ starts' = [starts EXCEPT ![h] = None]
+    /\ seen' = [seen EXCEPT ![h] = Unread]
+    /\ demanded' = [demanded EXCEPT ![h] = 0]
+    /\ UNCHANGED <<uses, wrote, recorded, acked, id, data, progress>>
 
 \* @actor: host h
 Stop(h) ==
@@ -69,7 +113,7 @@ Stop(h) ==
     /\ Crashes \/ (~wrote[h] /\ recorded >= progress[uses[h]])
     /\ uses' = [uses EXCEPT ![h] = None]
     /\ wrote' = [wrote EXCEPT ![h] = FALSE]
-    /\ UNCHANGED <<recorded, acked, id, data, progress>>
+    /\ UNCHANGED <<joining, recorded, acked, id, data, progress>>
 
 \* @actor: host h
 Write(h) ==
@@ -77,28 +121,28 @@ Write(h) ==
     /\ acked' = acked + 1
     /\ data' = [data EXCEPT ![uses[h]] = @ \cup {acked + 1}]
     /\ wrote' = [wrote EXCEPT ![h] = TRUE]
-    /\ UNCHANGED <<uses, recorded, id, progress>>
+    /\ UNCHANGED <<joining, uses, recorded, id, progress>>
 
 \* @actor: host h
 Advance(h) ==
     /\ wrote[h]
     /\ wrote' = [wrote EXCEPT ![h] = FALSE]
     /\ progress' = [progress EXCEPT ![uses[h]] = @ + 1]
-    /\ UNCHANGED <<uses, recorded, acked, id, data>>
+    /\ UNCHANGED <<joining, uses, recorded, acked, id, data>>
 
 \* Host h reports the counter, and the log records it.
 \* @actor: host h
 Record(h) ==
     /\ uses[h] # None /\ progress[uses[h]] > recorded
     /\ recorded' = progress[uses[h]]
-    /\ UNCHANGED <<uses, wrote, acked, id, data, progress>>
+    /\ UNCHANGED <<joining, uses, wrote, acked, id, data, progress>>
 
 Copies(unwanted) ==
     /\ id["copy"] = None
     /\ id' = [s \in Stores |-> IF s = unwanted THEN UnwantedId ELSE NamespaceId]
     /\ data' = [data EXCEPT !["copy"] = data["original"]]
     /\ progress' = [progress EXCEPT !["copy"] = progress["original"]]
-    /\ UNCHANGED <<uses, wrote, recorded, acked>>
+    /\ UNCHANGED <<joining, uses, wrote, recorded, acked>>
 
 \* An operator makes a test copy while hosts run.
 \* @actor: environment
@@ -115,11 +159,11 @@ Move ==
 Redirect(h, s) ==
     /\ Redirects /\ uses[h] \notin {None, s} /\ id[s] # None
     /\ uses' = [uses EXCEPT ![h] = s]
-    /\ UNCHANGED <<wrote, recorded, acked, id, data, progress>>
+    /\ UNCHANGED <<joining, wrote, recorded, acked, id, data, progress>>
 
 Next ==
-    \/ \E h \in Hosts : Stop(h) \/ Write(h) \/ Advance(h) \/ Record(h)
-    \/ \E h \in Hosts, s \in Stores : Join(h, s) \/ Redirect(h, s)
+    \/ \E h \in Hosts : ReadAgain(h) \/ GiveUp(h) \/ Stop(h) \/ Write(h) \/ Advance(h) \/ Record(h)
+    \/ \E h \in Hosts, s \in Stores : Read(h, s) \/ Join(h, s) \/ Redirect(h, s)
     \/ CopyForTests
     \/ Move
 
@@ -129,7 +173,13 @@ Spec == Init /\ [][Next]_vars
 \* The store of each running host holds every acknowledged write.
 HostsSeeAllWrites == \A h \in Hosts : uses[h] # None => data[uses[h]] = 1..acked
 
+\* No host is refused because its read was slow.
+OnlyCopiesAreRefused == \A h \in Hosts : IsRefused(h) => progress[starts[h]] < recorded
+
 TypeOK ==
+    /\ starts \in [Hosts -> Stores \cup {None}]
+    /\ seen \in [Hosts -> 0..Unread]
+    /\ demanded \in [Hosts -> 0..Writes]
     /\ uses \in [Hosts -> Stores \cup {None}]
     /\ wrote \in [Hosts -> BOOLEAN]
     /\ recorded \in 0..Writes
