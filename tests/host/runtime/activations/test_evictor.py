@@ -73,6 +73,10 @@ class Stored(Plain):
         self.context.start_timer("tick", self.touch, due_ms=700, period_ms=700)
 
     @method
+    async def write_later(self) -> None:
+        self.context.start_timer("write", lambda: self.write(1000), due_ms=5000)
+
+    @method
     async def start_task(self) -> None:
         self.context.start_task(asyncio.Event().wait())
 
@@ -142,6 +146,16 @@ async def test_estimate_follows_the_state_and_eviction_loses_nothing(neighbor: N
         texts = aiter(cluster.client.actor(Stored, "c").watch())
         assert len(await anext(texts)) == 1000
         await texts.aclose()
+
+
+async def test_estimate_follows_the_writes_of_timers(neighbor: Neighbor) -> None:
+    async with ActorTestCluster([Stored], hosts=1) as cluster:
+        await cluster.client.actor(Stored, "a").write_later()
+        await neighbor.take(cluster, 0)
+        assert Plain.ended == []
+        await neighbor.take(cluster, 0)
+        await neighbor.take(cluster, 0)
+        assert Plain.ended == ["a"]
 
 
 @dataclass
