@@ -84,7 +84,6 @@ ReadAgain(h) ==
 
 IsRefused(h) == seen[h] < demanded[h]
 
-\* A host that joins alone may bring the other store, so what was demanded of others no longer suffices.
 \* @actor: host h
 Join(h, s) ==
     /\ starts[h] = s /\ seen[h] # Unread
@@ -94,8 +93,7 @@ Join(h, s) ==
     /\ uses' = [uses EXCEPT ![h] = s]
     /\ starts' = [starts EXCEPT ![h] = None]
     /\ seen' = [seen EXCEPT ![h] = Unread]
-    /\ LET isAlone == \A other \in Hosts : uses[other] = None
-       IN demanded' = [g \in Hosts |-> IF g = h \/ isAlone THEN 0 ELSE demanded[g]]
+    /\ demanded' = [demanded EXCEPT ![h] = 0]
     /\ UNCHANGED <<wrote, recorded, acked, id, data, progress>>
 
 \* A starting host exits, as when it is refused.
@@ -107,13 +105,16 @@ GiveUp(h) ==
     /\ demanded' = [demanded EXCEPT ![h] = 0]
     /\ UNCHANGED <<uses, wrote, recorded, acked, id, data, progress>>
 
+\* Without members, no location shows which store is in use, so earlier demands no longer suffice.
 \* @actor: host h
 Stop(h) ==
     /\ uses[h] # None
     /\ Crashes \/ (~wrote[h] /\ recorded >= progress[uses[h]])
     /\ uses' = [uses EXCEPT ![h] = None]
     /\ wrote' = [wrote EXCEPT ![h] = FALSE]
-    /\ UNCHANGED <<joining, recorded, acked, id, data, progress>>
+    /\ LET isLast == \A other \in Hosts \ {h} : uses[other] = None
+       IN demanded' = IF isLast THEN [g \in Hosts |-> 0] ELSE demanded
+    /\ UNCHANGED <<starts, seen, recorded, acked, id, data, progress>>
 
 \* @actor: host h
 Write(h) ==

@@ -46,7 +46,7 @@ async def test_only_a_store_that_catches_up_gets_credit_for_later_progress() -> 
 
 
 @pytest.mark.virtual_time
-@pytest.mark.parametrize("cause", ["limit", "claim", "lone host"])
+@pytest.mark.parametrize("cause", ["limit", "claim", "no members"])
 async def test_forgotten_host_is_asked_to_read_again(cause: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(stores, "DEMANDS_MAX", 1)
     leader = Leader()
@@ -54,6 +54,7 @@ async def test_forgotten_host_is_asked_to_read_again(cause: str, monkeypatch: py
     leader.set_progress(20, evolve(CLAIM, owner="cluster/leader/1.2") if cause == "claim" else CLAIM)
     if cause != "claim":
         leader.greet("other", 9 if cause == "limit" else 20)
+        leader.monitor.forget(leader.streams)
     assert leader.greet("slow", 10) is None
 
 
