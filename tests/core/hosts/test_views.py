@@ -42,7 +42,7 @@ def test_handoff_view_lists_awaited_owners() -> None:
     driver.now_ms += 50
     driver.renew(1, first, 2, base=1)
     draining = driver.protocol.views.list_handoffs(driver.now_ms + 10)
-    assert draining[0].givers == (PreviousOwner(first, "a", "draining", OVERDUE_MS - 10),)
+    assert draining[0].givers == (PreviousOwner(first, "a", "handing over", OVERDUE_MS - 10),)
     overdue = driver.protocol.views.list_handoffs(driver.now_ms + OVERDUE_MS)
     assert overdue[0].givers == (PreviousOwner(first, "a", "overdue", None),)
     driver.renew(1, first, 3, taken=list_granted_spans(driver, first))
@@ -89,7 +89,7 @@ def test_handoff_view_lists_retained_actors() -> None:
     renewal = Renewal(number=2, incarnation=first, connection=1, epoch=1, version=version, taken=taken, retained=busy)
     driver.event(RenewalReceived(1, renewal))
     found = {each.slots[0]: each for each in driver.protocol.views.list_handoffs(driver.now_ms)}
-    assert found[held].givers == (PreviousOwner(first, "a", "draining", OVERDUE_MS),)
+    assert found[held].givers == (PreviousOwner(first, "a", "handing over", OVERDUE_MS),)
     assert not found[held].is_served
     assert found[released[0]].givers == (PreviousOwner(first, "a", "finishing turns", None, ("ada", "bob")),)
     served = found[released[0]]

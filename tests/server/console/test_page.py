@@ -9,7 +9,7 @@ from attrs import evolve
 from playwright.async_api import Page, expect
 
 from callboard.core.state.commands import CommitHostBatch, CreateHostNamespace, Removal
-from callboard.core.state.slot_records import Cause, HostRecord
+from callboard.core.state.slot_records import Cause, HandoffSettings, HostRecord
 from callboard.core.state.versions import Policy
 from callboard.server.replica import Replica
 from callboard.transport.identity import ClientIdentity, OperatorIdentity
@@ -22,6 +22,14 @@ pytestmark = pytest.mark.slow
 
 LONG = "x" * 200
 WAIT_MS = DEADLINE_S * 1000
+HOLD_REQUESTS = """() => {
+  const send = fetch;
+  window.fetch = async (...request) => {
+    await new Promise((resolve) => (window.release = resolve));
+    return (window.fetch = send)(...request);
+  };
+}"""
+"""Holds the next request until `release()`, as if the replica had frozen."""
 
 
 async def add_host(replica: Replica, name: str, actor_type: str, namespace: str = "default") -> None:
@@ -89,6 +97,51 @@ async def test_find_follows_its_actor_and_the_address_keeps_the_namespace(chromi
             await page.goto(f"{address}#odd")
             await expect_text(page, "#rows", "accounts")
             await expect(page.locator("#alerts")).to_be_empty()
+
+
+async def test_the_page_says_what_a_drain_does_and_keeps_the_users_place(chromium: str) -> None:
+    async with run_replica() as replica:
+        for name, actor_type in (("h1", "Cart"), ("h2", "Cart"), ("h3", "Lamp")):
+            await add_host(replica, name, actor_type)
+        address = f"http://127.0.0.1:{replica.healthz_port}/"
+        async with open_page(address, chromium, viewport={"width": 400, "height": 500}) as page:
+            await expect_text(page, "#pointed", "slots of Cart")
+            await page.get_by_label("Find an actor").fill("alice")
+            await add_host(replica, "h4", "Account")  # this type becomes the server's default
+            await expect_text(page, "#rows", "h4")
+            await page.keyboard.press("Enter")
+            await expect_text(page, "#found", 'Cart "alice" is in slot')
+
+            await page.get_by_role("button", name="h3").press("Enter")
+            await page.get_by_role("button", name="Drain").press("Enter")
+            await expect_text(page, "#consequence", "All hosts of Lamp will be cordoned or draining: they keep their")
+            assert "move to other hosts" not in await page.inner_text("#consequence")
+            await page.locator("#yes").press("Enter")
+            await expect_text(page, "#rows", "h3draining")
+            await expect(page.get_by_role("button", name="h3")).to_be_focused()
+            await expect(page.get_by_role("button", name="h3")).to_be_in_viewport(ratio=1)
+
+            await page.get_by_label("Filter").fill("h1")
+            await expect(page.locator("#rows tr")).to_have_count(1)
+            await page.get_by_label("Filter").fill("")
+            await remove_host(replica, "h3")
+            await expect_text(page, "#rows", "h3not a member, marked draining")
+            await change_host(page, "Uncordon")
+            await expect(page.get_by_role("button", name="h3")).to_be_hidden(timeout=WAIT_MS)
+            assert not replica.state.host_namespaces["default"].marks
+
+
+async def test_a_frozen_replica_is_not_live_within_a_lease(chromium: str) -> None:
+    async with run_replica() as replica, open_page("about:blank", chromium, bypass_csp=True) as page:
+        await page.clock.install()
+        await page.goto(f"http://127.0.0.1:{replica.healthz_port}/")
+        await expect(page.locator("#live")).to_have_text("Live", timeout=WAIT_MS)
+        await page.evaluate(HOLD_REQUESTS)
+        await page.wait_for_function("'release' in window")
+        await page.clock.run_for(HandoffSettings().lease_ms // 2)
+        assert await page.inner_text("h1") == "Not live: the cluster is not answering"
+        await page.evaluate("release()")
+        await expect(page.locator("#live")).to_have_text("Live", timeout=WAIT_MS)
 
 
 async def test_an_unreachable_replica_is_reported_until_it_is_back(chromium: str) -> None:

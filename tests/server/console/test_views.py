@@ -23,7 +23,7 @@ from callboard.server.replica import Replica
 from callboard.server.requests import decode_message
 from callboard.testing.virtual_time import advance
 from callboard.transport import StatusError
-from tests.support.races.group import Group
+from tests.support.races.group import HANDOFF, Group
 
 pytestmark = pytest.mark.virtual_time
 
@@ -62,6 +62,64 @@ async def test_console_history_lists_each_change_once() -> None:
         await change(leader, removals=(Removal(name, incarnation, cause),), at_s=1)
         await advance(VIEW_MS)
         assert (await history())[0].startswith(f"{name} is gone: {line}")
+
+
+async def read_view(replica: Replica) -> Any:
+    await advance(VIEW_MS)
+    assert replica._console is not None
+    return json.loads(await replica._console.ask("state", b"{}", operator=""))
+
+
+async def mark(leader: Replica, host: str, **fields: Any) -> None:
+    await leader.admin.changes.mark_host(admin_pb2.MarkHostRequest(namespace="first", host=host, **fields))
+
+
+async def test_history_names_the_part_of_a_mark_that_has_changed() -> None:
+    leader = await start_leader("a")
+    changes: list[tuple[dict[str, Any], str]] = [
+        ({"draining": True}, "a is draining"),
+        ({"weight": 7}, "a has weight 7"),
+        ({"draining": False}, "a is uncordoned"),
+        ({"weight": 0}, "a has its configured weight"),
+    ]
+    for fields, line in changes:
+        await mark(leader, "a", **fields)
+        assert (await read_view(leader))["history"][0]["text"] == line
+
+
+async def test_a_host_is_the_last_of_a_type_if_no_other_may_receive_its_slots() -> None:
+    leader = await start_leader("a")
+    epoch = await leader.wait_for_leader_epoch()
+    others = (
+        HostRecord("b", "b:1", ("Cart",), process="p"),
+        HostRecord("c", "c:1", ("Lamp",), process="p", leaving=True),
+    )
+    await epoch.proposer.propose(CommitHostBatch(epoch.number, "first", others))
+    assert [each["last_of"] for each in (await read_view(leader))["namespace"]["hosts"]] == [["Lamp"], [], []]
+    await mark(leader, "b", cordoned=True)
+    assert (await read_view(leader))["namespace"]["hosts"][0]["last_of"] == ["Cart", "Lamp"]
+
+
+async def test_a_new_leader_gives_hosts_time_to_reconnect_before_it_calls_them_silent() -> None:
+    group = Group()
+    await group.begin()
+    await change(group.replicas["r1"], "a")
+    group.log.elect("r2")
+    leader = await group.stabilize()
+    for wait_ms, state in ((0, "reconnecting"), (HANDOFF.failure_timeout_ms * 2 // 3, "silent")):
+        await advance(wait_ms)
+        assert [each["state"] for each in (await read_view(leader))["namespace"]["hosts"]] == [state]
+        leases = (await (await leader.wait_for_leader_epoch()).leader_runner("first")).leases()
+        assert any(views.list_silent("first", leader.state.host_namespaces["first"], leases)) == (state == "silent")
+
+
+async def test_a_follower_says_in_plain_words_that_the_leader_is_lost() -> None:
+    group = Group()
+    await group.begin()
+    await advance(VIEW_MS)
+    await group.replicas["r1"].stop()
+    doubt = (await read_view(group.replicas["r2"]))["doubt"]
+    assert doubt == "the leader r1 at r1:50005 is unavailable. If this lasts, run `callboard doctor`"
 
 
 async def test_waiting_slots_are_listed_per_actor_type() -> None:

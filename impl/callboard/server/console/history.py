@@ -79,9 +79,8 @@ def _describe_changes(name: str, before: ReplicatedState, after: ReplicatedState
     if isinstance(new, HostNamespace):
         marks = old.marks if isinstance(old, HostNamespace) else {}
         for host in sorted(marks.keys() | new.marks.keys()):
-            mark = new.marks.get(host, HostMark(host))
-            if mark != marks.get(host, HostMark(host)):
-                yield "marked", f"{host} {_format_mark(mark)}"
+            for text in _describe_mark(marks.get(host, HostMark(host)), new.marks.get(host, HostMark(host))):
+                yield "marked", f"{host} {text}"
         for host, reason in list_drain_changes(old if isinstance(old, HostNamespace) else new, new):
             yield "marked", f"{host} is drained automatically: {reason}" if reason else f"{host} is readmitted"
 
@@ -106,9 +105,9 @@ def _find_reason(namespace: object, incarnations: dict[str, int]) -> str:
     return REASONS[causes.pop()] if len(causes) == 1 else ""
 
 
-def _format_mark(mark: HostMark) -> str:
-    if mark.draining:
-        return "is draining"
-    if mark.cordoned:
-        return "is cordoned"
-    return "is uncordoned" if mark.weight is None else f"has weight {mark.weight}"
+def _describe_mark(old: HostMark, new: HostMark) -> Iterator[str]:
+    """Yield a phrase for each part of a mark that has changed."""
+    if (old.cordoned, old.draining) != (new.cordoned, new.draining):
+        yield "is draining" if new.draining else "is cordoned" if new.cordoned else "is uncordoned"
+    if old.weight != new.weight:
+        yield "has its configured weight" if new.weight is None else f"has weight {new.weight}"

@@ -80,7 +80,7 @@ def render_console(namespace: SidecarNamespace, runner: SidecarRunner | None) ->
                     "actor_types": list(member.host.actor_types),
                 },
                 "marks": [],
-                "state": "" if connected is None else "connected" if member.name in connected else "silent",
+                "state": "" if connected is None else "connected" if member.name in connected else "reconnecting",
             }
             for member in namespace.members.values()
         ],
