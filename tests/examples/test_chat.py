@@ -1,6 +1,8 @@
 """Tests the chat service in impl/examples/chat: its actor on virtual time, and its page in a real browser."""
 
 import asyncio
+import os
+import signal
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from itertools import count
@@ -266,6 +268,8 @@ async def test_statuses_tell_the_page_whether_to_retry() -> None:
         url = f"/chats/{uuid4()}/exchanges/{uuid4()}"
         assert (await browser.post(f"{url}/stop")).status_code == 404
         assert (await browser.put(url, json="?" * 10_001)).status_code == 422
+        assert (await browser.put(url, json=" \n\u00a0")).status_code == 422
+        assert (await browser.get("/chats/abc/")).status_code == 404
         store.outage = "refuses"
         assert (await browser.put(url, json="why?")).status_code == 503
         store.outage = ""
@@ -298,6 +302,9 @@ async def test_the_page_survives_a_reload_a_killed_worker_and_a_deploy(tmp_path:
         open_page(server.url, requests_may_fail=True, **PHONE) as page,
     ):
         answers = page.locator(".answer")
+        await page.get_by_label("Question").fill("  ")
+        await page.get_by_role("button", name="Ask").click()
+        await page.get_by_text("Type a question first.").wait_for()
         for question in (long_question, "Is <b>this</b> next?"):
             await page.get_by_label("Question").fill(question)
             await page.get_by_role("button", name="Ask").click()
@@ -326,6 +333,15 @@ async def test_the_page_survives_a_reload_a_killed_worker_and_a_deploy(tmp_path:
         await page.reload()
         await expect(answers).to_have_text([stopped, second], timeout=timeout_ms)
         assert await find_readability_problems(page) == []
+
+        os.killpg(server.process.pid, signal.SIGSTOP)
+        await page.get_by_label("Question").fill("Are you there?")
+        async with page.expect_event("requestfailed", lambda request: request.method == "PUT"):
+            await page.get_by_role("button", name="Ask").click()
+        await page.get_by_text("Reconnecting").wait_for()
+        os.killpg(server.process.pid, signal.SIGCONT)
+        await page.get_by_text("You asked: Are you there?").wait_for()
+        await expect(answers).to_have_count(3)
 
 
 @pytest.mark.slow
