@@ -199,6 +199,7 @@ LosePower(r) == Log!LosePower(r) /\ Forgets(r)
 -----------------------------------------------------------------------------
 (* Clients, and the service above the engine. *)
 
+\* A client requests a change of the membership.
 \* @code: impl/callboard/server/proposer.py::Proposer.propose_at
 \* @check: tla/check MCRaftMembership_Retries
 \* @actor: client
@@ -213,6 +214,7 @@ Submits(sub) ==
   /\ submissions' = submissions \cup {sub}
   /\ UNCHANGED <<logVars, state, requests, successes, readRequests, readReplies, operatorVars, states, bound>>
 
+\* The leader submits a client's command to the log, marked with its epoch.
 \* @code: impl/callboard/server/proposer.py::Proposer._propose_with_retries
 \* @check: tla/check MCFailover
 \* @actor: replica r
@@ -221,6 +223,7 @@ Submit(r, c) ==
   /\ c \in requests
   /\ Submits(Submission("command", c, state[r].epoch))
 
+\* The leader submits the expiry of a client's session to the log.
 \* @code: impl/callboard/server/proposer.py::Proposer.open
 \* @check: tla/check MCRaftMembership_ExpiredRetry
 \* @actor: replica r
@@ -232,6 +235,7 @@ SubmitExpiry(r, s) ==
 (* The engine's leader appends what was submitted, also by earlier leaders *)
 (* and possibly twice.                                                     *)
 (***************************************************************************)
+\* The leader appends a submitted entry to its log, possibly for the second time.
 \* @code: impl/callboard/consensus/pysyncobj_engine/core.py::Core.take_entries
 \* @check: tla/check MCFailover
 \* @actor: replica r
@@ -244,6 +248,7 @@ AppendSubmitted(r, kind, what, epoch) ==
 (* A replica that has applied the command acknowledges it. Once a later    *)
 (* command in the session supersedes it, its outcome is unknown.           *)
 (***************************************************************************)
+\* A replica tells the client that its command has taken effect.
 \* @code: impl/callboard/consensus/pysyncobj_engine/core.py::Core.apply_entry
 \* @check: tla/check MCFailover
 \* @actor: replica r
@@ -253,6 +258,7 @@ Reply(r, c) ==
   /\ successes' = successes \cup {c}
   /\ UNCHANGED <<logVars, state, requests, submissions, readRequests, readReplies, operatorVars, states, bound>>
 
+\* A client starts a read, which must see every entry that is committed by now.
 \* @code: impl/callboard/consensus/pysyncobj_engine/core.py::Core.read_barrier
 \* @check: tla/check MCFailover
 \* @actor: client
@@ -268,6 +274,7 @@ ReadCall(d) ==
 (* has applied the barrier may respond, and the client takes the first     *)
 (* response.                                                               *)
 (***************************************************************************)
+\* The leader appends a barrier entry for a read.
 \* @code: impl/callboard/consensus/pysyncobj_engine/reads.py::LinearizableReads.attach
 \* @check: tla/check MCFailover
 \* @actor: replica r
@@ -281,6 +288,7 @@ BarrierPassed(r, d) ==
     /\ log[r][i].kind = "barrier"
     /\ log[r][i].what = d
 
+\* A replica answers a read from the state that it has applied.
 \* @code: impl/callboard/consensus/pysyncobj_engine/reads.py::LinearizableReads.on_applied
 \* @check: tla/check MCFailover
 \* @actor: replica r
@@ -293,6 +301,7 @@ ReadReply(r, d) ==
 -----------------------------------------------------------------------------
 (* The operator. *)
 
+\* An operator saves a replica's state as a backup.
 \* @check: tla/check MCRaftMembership_OneRestore
 \* @actor: environment
 TakeBackup(r) ==
@@ -313,6 +322,7 @@ TablesSinceRestore == {TableOf(CommittedState(n)) : n \in 0..Len(states)}
 (* retry their requests. No other message carries over, because the new    *)
 (* cluster has a different identity.                                       *)
 (***************************************************************************)
+\* An operator restores the backup into a new cluster.
 \* @check: tla/check MCRaftMembership_OneRestore
 \* @actor: environment
 Restore ==

@@ -90,6 +90,7 @@ Confirmations(r, t, d) ==
 (* Elections. A term and vote are synced before sending any message that   *)
 (* depends on them.                                                        *)
 (***************************************************************************)
+\* A replica starts an election: it raises its term, votes for itself and asks for votes.
 \* @actor: replica r
 Timeout(r) ==
   /\ role[r] # "leader"
@@ -105,6 +106,7 @@ UpToDate(m, l) ==
   \/ m.lastTerm > LastTerm(l)
   \/ (m.lastTerm = LastTerm(l) /\ m.idx >= Len(l))
 
+\* A replica votes for a candidate whose log is at least as up to date as its own.
 \* @actor: replica r
 GrantVote(r, c) ==
   \E m \in candidacies :
@@ -119,6 +121,7 @@ GrantVote(r, c) ==
     /\ votes' = votes \cup {Vote(m.term, r, c)}
     /\ UNCHANGED <<log, synced, applied, candidacies, appends, confirmed, commits, committed>>
 
+\* A replica adopts a candidate's newer term, but does not vote for it.
 \* @actor: replica r
 RejectVote(r, c) ==
   \E m \in candidacies :
@@ -137,6 +140,7 @@ VotersFor(r) == {s \in Replicas : Vote(term[r], s, r) \in votes}
 (* A new leader sends all its entries under its own term, and an epoch     *)
 (* entry on top of them.                                                   *)
 (***************************************************************************)
+\* A candidate with a majority of the votes becomes leader, and appends an epoch entry.
 \* @actor: replica r
 BecomeLeader(r) ==
   /\ role[r] = "candidate"
@@ -161,6 +165,7 @@ BringsNews(r, m) ==
   \/ ~Has(log[r], m)
   \/ (Has(synced[r], m) /\ Confirmation(m.term, r, m.idx) \notin confirmed)
 
+\* A replica writes one of the leader's entries to its own log.
 \* @actor: replica r
 RecvAppend(r, i) ==
   \E m \in appends :
@@ -179,6 +184,7 @@ RecvAppend(r, i) ==
     /\ confirmed' = confirmed \cup Confirmations(r, m.term, synced[r])
     /\ UNCHANGED <<synced, applied, electionVars, appends, commits, committed>>
 
+\* A replica syncs its log to disk, and confirms the entries that the leader has sent it.
 \* @actor: replica r
 Sync(r) ==
   /\ synced[r] # log[r]
@@ -211,6 +217,7 @@ FollowerKnowsCommitted(r, n) ==
        /\ m.idx <= Len(log[r])
        /\ TermAt(log[r], m.idx) = m.entryTerm
 
+\* A replica applies the next entry of its log, which it knows to be committed.
 \* @actor: replica r
 Apply(r) ==
   LET n == applied[r] + 1
@@ -224,6 +231,7 @@ Apply(r) ==
 (***************************************************************************)
 (* The leader appends a client value and sends the new entry.              *)
 (***************************************************************************)
+\* The leader appends an entry to its log, and sends it to the other replicas.
 \* @actor: replica r
 LeaderAppends(r, e) ==
   /\ role[r] = "leader"
@@ -232,6 +240,7 @@ LeaderAppends(r, e) ==
        /\ appends' = appends \cup {AppendMessage(term[r], r, l, Len(l))}
   /\ UNCHANGED <<votingVars, synced, role, applied, electionVars, confirmed, commits, committed>>
 
+\* The leader appends a client's value to its log.
 \* @actor: replica r
 Propose(r, v) == LeaderAppends(r, Entry(term[r], "value", v, 0))
 
@@ -246,6 +255,7 @@ EpochStarted(r) ==
 -----------------------------------------------------------------------------
 (* Faults. *)
 
+\* A replica crashes, and restarts as a follower that has its log but has applied nothing.
 \* A leadership transfer needs no action of its own: to step down is Kill followed
 \* by Apply of the same entries, and the successor may take Timeout at any time.
 \* @actor: environment
@@ -258,6 +268,7 @@ Kill(r) ==
 (***************************************************************************)
 (* Without anything unsynced, a power loss is no more than a kill.         *)
 (***************************************************************************)
+\* A replica loses power, and restarts with only what it has synced.
 \* @actor: environment
 LosePower(r) ==
   /\ log[r] # synced[r] \/ meta[r] # [term |-> term[r], vote |-> vote[r]]

@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import Any
 
 from harness.modelcheck.explain import Step
-from harness.modelcheck.explore.tours import Tour
+from harness.modelcheck.explore.tours import RULES, Tour
 from harness.modelcheck.graph import Graph
-from harness.modelcheck.modules import read_whole_text
+from harness.modelcheck.modules import read_used_modules, read_whole_text
 from harness.modelcheck.tlamodule import parse_module
 from harness.modelcheck.values import State, Value
 
@@ -34,6 +34,7 @@ def build_tour_page(name: str, tour: Tour, module: Path, steps: Sequence[Step], 
     return _build_page(name, tour.title, module, [step.values for step in steps], moves, tour=True) | {
         "initial": 0,
         "violated": violated,
+        "rule": RULES[violated] if violated else "",
         "explanation": tour.explanation,
     }
 
@@ -41,8 +42,7 @@ def build_tour_page(name: str, tour: Tour, module: Path, steps: Sequence[Step], 
 def _build_page(
     name: str, title: str, module: Path, states: Sequence[State], steps: Iterable[tuple[int, str, int]], *, tour: bool
 ) -> dict[str, Any]:
-    text = read_whole_text(module)
-    parsed, comments = parse_module(text), _read_comments(text)
+    parsed, comments = parse_module(read_whole_text(module)), read_comments(module)
     variables = sorted(states[0], key=parsed.variables.index)
     values: dict[str, int] = {}  # keyed by JSON text, because True == 1 in Python
 
@@ -68,8 +68,12 @@ def _build_page(
     }
 
 
-def _read_comments(text: str) -> Mapping[str, str]:
-    """Return the comment for each variable and definition, by name."""
+def read_comments(module: Path) -> Mapping[str, str]:
+    """Return the comment for each variable and definition that has one, by name.
+
+    A name without a comment gets that of its namesake in an instantiated module, whose action it usually wraps.
+    """
+    text = read_whole_text(module) + "".join(read_used_modules(module, module.parent).values())
     found: dict[str, str] = {}
     above: list[str] = []
     for line in text.splitlines():
@@ -78,8 +82,9 @@ def _read_comments(text: str) -> Mapping[str, str]:
         if line.startswith("\\* "):
             above.append(line.removeprefix("\\* "))
             continue
-        if definition := _DEFINITION.match(line):
-            found.setdefault(definition[1], " ".join(each for each in above if not each.startswith("@")))
+        comment = " ".join(each for each in above if not each.startswith("@"))
+        if comment and (definition := _DEFINITION.match(line)):
+            found.setdefault(definition[1], comment)
         above = []
     return found
 

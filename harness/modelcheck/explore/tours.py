@@ -11,6 +11,15 @@ class Tour:
     explanation: str
 
 
+RULES = {
+    "GoneImpliesLeaseExpired": "Once a leader may declare a host gone, that host's lease has expired.",
+    "LinearizableMembership": "A read sees every change that was committed before the read began.",
+    "NeverRemovedDuplicate": "A removed host never runs an actor that another host runs too.",
+    "SingleActivation": "No actor runs in two hosts at the same time.",
+    "TableAgreement": "Hosts that have the same table version have the same table.",
+}
+"""Each property that a tour violates, in one sentence."""
+
 TOURS = {
     "MCUpstreamBarrier_BadDoubleActivation": Tour(
         "Dapr today: one actor runs in two hosts",
@@ -91,8 +100,9 @@ TOURS = {
     ),
     "MCLeases_BadRoundedUp": Tour(
         "Leases: a wait that is one unit too short",
-        "Clock readings are truncated to whole units, so the leader can overestimate how long it has waited. It "
-        "declares the host gone while the host's lease is still valid. The real wait adds one unit.",
+        "Clock readings are truncated to whole units, so the leader can overestimate how long it has waited. In the "
+        "last state, it has removed the host and its wait is over, so its next step may be to declare the host gone. "
+        "But the host's clock is slower, and by that clock the lease is still valid. The real wait adds one unit.",
     ),
 }
 """Keyed by config name or MODULE.MUTANT."""
