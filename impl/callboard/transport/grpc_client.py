@@ -43,6 +43,7 @@ _REASONS = {
         "the server requires a client certificate, is down behind a proxy, or is another program"
     ),
     rf"{NEVER_CONNECTED}; .*unix:.*": "the server closed the connection",
+    r"^Stream removed.*": "the connection to the server was lost",
 }
 """Readable replacements for gRPC's connection errors."""
 _CLIENT_REJECTED = re.compile(rf"{NEVER_CONNECTED}; .*ipv[46]:.*Socket closed")
