@@ -25,6 +25,7 @@
     resources   permits, shared dials and reused ids
     local       disks, log pipes and lifetime limits
     repetition  a second change, fault, turn or namespace
+    together    two features that each work alone
     cluster     bugs that the cluster state machine must find
 
 Bugs are monkeypatches, so callboard needs no hooks for them. `python -m tests.seeded_bugs` runs the detectors on each,
@@ -56,6 +57,7 @@ from harness.seeded_bugs import (
     slots,
     stores,
     tables,
+    together,
     turns,
     values,
 )
@@ -89,6 +91,7 @@ PARTS = (
     resources,
     local,
     repetition,
+    together,
     cluster,
 )
 BUGS: dict[str, Bug] = {bug.name: bug for part in PARTS for bug in part.BUGS}

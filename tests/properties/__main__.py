@@ -46,8 +46,8 @@ def _choose_machine(bug: str) -> str:
     for name, machine in MACHINES.items():
         if machine is find_machine(BUGS[bug]):
             return name
-    if engine := {"engine": "raft-steps", "etcd": "etcd"}.get(BUGS[bug].part):
-        return engine
+    if walk := {"engine": "raft-steps", "etcd": "etcd", "together": "together"}.get(BUGS[bug].part):
+        return walk
     # For each other machine, the test file or its parameter is named after it.
     tests = collect_claims("tests/properties").get(bug, ())
     claiming = (name for name in MACHINES for test in tests if f"/test_{name}" in test or f"[{name}]" in test)
@@ -60,7 +60,7 @@ def _choose_machine(bug: str) -> str:
     "--time",
     "time_ms",
     type=DurationMs(),
-    help="Keep searching for this long.  [default: up to 1m for each walk of the handoff and the engines, and one "
+    help="Keep searching for this long.  [default: up to 1m for the handoff, each engine and `together`, and one "
     "batch of each other search; 5m with --bug]",
 )
 @click.option("--bug", metavar="NAME", help="Inject this seeded bug.")
