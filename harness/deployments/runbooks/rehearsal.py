@@ -62,6 +62,8 @@ OUTAGE_ALERTS = LOST_REPLICA_ALERTS | {"CallboardNoLeader", "CallboardHostWithou
 """The alerts that may fire during an outage."""
 EARLIER_LEVEL = 1
 """The feature level of the earlier releases. The cluster starts with it, so that it can be downgraded."""
+EARLIER_RELEASES = [each for each in RELEASES if each.startswith("1.")]
+"""Those whose replicas support no higher level, which the rehearsal raises too early."""
 
 
 @define
@@ -486,8 +488,8 @@ async def rehearse(directory: Path, console: Console, *, earlier: str) -> Finish
 @click.command(help=__doc__)
 @click.option(
     "--earlier",
-    type=click.Choice(RELEASES),
-    default=list(RELEASES)[-1],
+    type=click.Choice(EARLIER_RELEASES),
+    default=EARLIER_RELEASES[-1],
     show_default=True,
     help="The release to downgrade to.",
 )
