@@ -43,7 +43,6 @@ _REASONS = {
         "the server requires a client certificate, is down behind a proxy, or is another program"
     ),
     rf"{NEVER_CONNECTED}; .*unix:.*": "the server closed the connection",
-    r"^Stream removed.*": "the connection to the server was lost",
 }
 """Readable replacements for gRPC's connection errors."""
 _CLIENT_REJECTED = re.compile(rf"{NEVER_CONNECTED}; .*ipv[46]:.*Socket closed")
@@ -397,6 +396,8 @@ def _to_status_error(error: grpc.aio.AioRpcError) -> StatusError:
     text = error.details() or ""
     never_sent = error.code() is grpc.StatusCode.UNAVAILABLE and NEVER_CONNECTED in text
     failure = ConnectFailure.CLIENT_CERTIFICATE if _CLIENT_REJECTED.search(text) else None
+    if error.code() is grpc.StatusCode.UNAVAILABLE and text.startswith("Stream removed"):
+        text = "the connection to the server was lost"
     for pattern, meaning in _REASONS.items():
         text = re.sub(pattern, meaning, text)
     status = Status(error.code().name, _LAST_ATTEMPT.sub("", text), *decode_reason(error))
