@@ -1,0 +1,51 @@
+"""Identifies the request for which code runs, so that the host can recognize the repeats of one that has blocked."""
+
+from typing import Protocol, runtime_checkable
+
+from attrs import frozen
+
+from callboard.host.actor.definition import Method
+from callboard.host.actor.digests import compute_digest
+from callboard.host.actor.turn import Turn
+from callboard.host.common.invocation import Invocation
+from callboard.host.stores.base import ActorKey
+
+
+@runtime_checkable
+class _Call(Protocol):
+    """The `Caller` of a turn that runs a method."""
+
+    call: Invocation
+    called: Method
+
+
+@frozen
+class Request:
+    """An actor's method with certain arguments, or one of its hooks, timers or reminders.
+
+    Attributes:
+        what: Its name, like `Turn.what`.
+        called: The method, if it is one.
+        arguments: The encoded arguments of the method.
+    """
+
+    key: ActorKey
+    what: str
+    called: Method | None = None
+    arguments: bytes = b""
+
+    @classmethod
+    def for_body(cls, turn: Turn) -> Request:
+        """Return the request that a turn runs once its actor is active."""
+        if isinstance(caller := turn.caller, _Call):
+            return cls(turn.key, turn.what, caller.called, caller.call.arguments)
+        return cls(turn.key, turn.what)
+
+    @classmethod
+    def for_running_code(cls, turn: Turn) -> Request:
+        """Return the request that a turn is running now, which is `on_activate` until its method begins."""
+        return cls.for_body(turn) if turn.began or turn.method == "on_deactivate" else cls(turn.key, "on_activate")
+
+    def compute_digest(self) -> bytes:
+        """Identify the arguments, apart from an idempotency key or a message id."""
+        return b"" if self.called is None else compute_digest(self.called, self.arguments)
