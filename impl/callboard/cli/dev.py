@@ -16,6 +16,7 @@ from callboard.transport.listener import AddressError, check_can_bind
 from callboard.util.addresses import LOOPBACK
 from callboard.util.stderr import queue_stderr
 from callboard.util.text import quote
+from callboard.util.typos import read_variable
 
 PORT = 50005
 CONSOLE_PORT = 8080
@@ -85,8 +86,11 @@ def dev(
 
 
 def _find_state_home() -> Path:
-    """Return the user's state directory, per the XDG Base Directory Specification."""
-    named = Path(os.environ.get("XDG_STATE_HOME", ""))
+    """Return the user's state directory, per the XDG Base Directory Specification. Raises click.UsageError."""
+    try:
+        named = Path(read_variable(os.environ, "XDG_STATE_HOME", is_path=True))
+    except ValueError as error:
+        raise click.UsageError(str(error)) from None
     return named if named.is_absolute() else Path("~/.local/state").expanduser()
 
 

@@ -14,6 +14,7 @@ from callboard.host.common.errors import StoreError
 from callboard.host.stores.base import generate_store_id
 from callboard.host.stores.direct import ChangeUnknownError, StoreSummary, change_store_id, summarize_store
 from callboard.host.stores.postgres_url import DatabaseUrl, parse_url
+from callboard.host.stores.sqlite_files import find_access_problem
 from callboard.util.text import quote
 
 query_timeout_option = click.option(
@@ -26,6 +27,8 @@ def parse_store(_context: click.Context, _option: click.Parameter, text: str) ->
     if os.path.isfile(text):  # noqa: PTH113  # `Path.is_file` raises for a long URL
         return Path(text)
     if not re.search("[:@=]", text):  # anything else may contain a password, and must not be quoted
+        if problem := find_access_problem(Path(text), writes=False):  # a private directory hides its files
+            raise RejectedError(f"cannot access store {text}: {problem}")
         raise RejectedError(f"there is no file {text}: run this in the hosts' directory, or give its path with --store")
     try:
         return parse_url(text)

@@ -26,7 +26,10 @@ def _cast(option: click.Option, cast: Callable[[click.Context, Any], Any], conte
         setting = next(name for name in option.envvar or () if os.environ.get(name))
     elif source is click.core.ParameterSource.COMMANDLINE and _is_path(option):
         setting = option.opts[0]
-    for text in value if isinstance(value, list) else [value]:  # click splits the variable of a repeatable option
+    # click splits the variable of a repeatable option into words, and a comment shows only in their sequence.
+    is_split = isinstance(value, list) and source is click.core.ParameterSource.ENVIRONMENT
+    words = value if isinstance(value, list) else [value]
+    for text in [*words, " ".join(words)] if is_split else words:
         if setting and isinstance(text, str) and (cause := find_option_typo(option, text, context)):
             raise click.UsageError(describe_typo(setting, text, cause), context)
     return cast(context, value)

@@ -12,6 +12,7 @@ from collections.abc import Mapping
 _CAUSES = (
     (r"\r", "it has a carriage return: save the file with Unix line endings"),
     (r"[\x00-\x1f]", "it has a control character: remove it, or the backslash that stands for it"),
+    (r"[\u200b\u2060\ufeff]", "it has an invisible character: type it again instead of pasting it"),
     (r"\s#", "# does not start a comment here: move the comment to a line of its own"),
     (r"^[\"'`\u2018\u2019\u201c\u201d]", "its quotes would be part of the name: remove them"),
     (r"^\s|\s$", "it begins or ends with a space: remove that"),

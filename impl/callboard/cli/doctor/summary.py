@@ -102,6 +102,9 @@ def _explain_outage(found: DiagnosticReport) -> str | None:
     """Explain why the cluster is not serving or its status is unknown. Return None if it is serving."""
     replies, size = found.replies, count_replicas(found)
     if not replies:
+        if rejections := sum(report.has_rejected for report in found.reports):
+            who = "A replica" if rejections == 1 else f"{rejections} replicas"
+            return f"{who} rejected this command, so the cluster's status is unknown."
         return "No replica responded, so the cluster's status is unknown. Check --address."
     if any(check_separate_clusters(found)):
         return "The cluster's status is unknown: replicas of several clusters responded."

@@ -26,6 +26,28 @@ def create_private(path: Path) -> None:
         path.resolve().touch(0o600, exist_ok=False)
 
 
+def find_access_problem(path: Path, *, writes: bool) -> str | None:
+    """Return why this user may not use an existing database, with the remedy. SQLite reports neither.
+
+    The files are not opened, because closing one would release the process's locks on it.
+    """
+    verb, mode = ("write", os.R_OK | os.W_OK) if writes else ("read", os.R_OK)
+    database = path.resolve()
+    for file in (database, Path(f"{database}-wal"), Path(f"{database}-shm")):
+        try:
+            owner = file.stat().st_uid
+        except PermissionError:
+            return f"uid {os.geteuid()} may not enter its directory. Run this as the store's owner"
+        except OSError:
+            continue
+        if not os.access(file, mode, effective_ids=True):
+            return (
+                f"uid {os.geteuid()} may not {verb} {file.name}, which belongs to uid {owner}. Run this as its owner, "
+                "or change the file's mode while no host runs"
+            )
+    return None
+
+
 def check_unmounted(path: Path) -> None:
     """Raise StoreUnavailableError if the database is mounted without its directory, as a container's volume can be."""
     if is_mount_point(file := path.resolve()):
