@@ -38,7 +38,7 @@ def compute_digest(called: Method, arguments: bytes, values: Mapping[str, Any] |
         try:
             plain = msgspec.msgpack.decode(raw)
             if value is not MISSING:
-                drop_defaults(value, plain)
+                drop_defaults(value, plain, called.codecs[name].shape)
             parts += name, make_canonical(plain, called.codecs[name].shape)
         except TypeError, msgspec.DecodeError, RecursionError:  # an unknown field can hold anything
             parts += name, raw

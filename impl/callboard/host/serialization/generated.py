@@ -11,8 +11,11 @@ import attrs
 import msgspec
 
 from callboard.host.common import pydantic_internals
+from callboard.host.serialization.places import name_steps
 from callboard.host.serialization.type_hints import COMPILED_MAX, Shape, is_subclass
 
+FIRST_TRIES = 30
+"""How often a missing field's default is compared at first, because a random choice can repeat itself."""
 _NEAR_S = 2 * 86_400
 """Today's date is this close to the present in any time zone."""
 
@@ -44,10 +47,24 @@ def _list_added(stored: Any, filled: Any) -> Iterator[tuple[str, Any]]:
     """Yield the names and values of the fields that only `filled` has."""
     if isinstance(stored, dict) and isinstance(filled, dict):
         for name, part in filled.items():
-            yield from _list_added(stored[name], part) if name in stored else [(str(name), part)]
+            yield from _list_added(stored[name], part) if name in stored else _list_within(str(name), part)
     elif isinstance(stored, list) and isinstance(filled, list):
         for before, after in zip(stored, filled, strict=False):
             yield from _list_added(before, after)
+        for position in range(len(stored), len(filled)):  # the fields of a class that is stored as an array
+            yield from _list_within(f"[{position}]", filled[position])
+
+
+def _list_within(name: str, default: Any) -> Iterator[tuple[str, Any]]:
+    """Yield an added field, and the fields of its value."""
+    yield name, default
+    yield from _list_added({} if isinstance(default, dict) else [], default)
+
+
+@lru_cache(maxsize=COMPILED_MAX)
+def has_factory_in_array(shape: Shape) -> bool:
+    """Return whether a field with a factory is stored by its position, so that no missing name shows its absence."""
+    return any(name.startswith("[") for name in _list_factory_fields(shape))
 
 
 def _is_present_time(default: Any) -> bool:
@@ -69,7 +86,9 @@ def _list_factory_fields(shape: Shape) -> frozenset[str]:
         if dataclasses.is_dataclass(kind):
             names |= {each.name for each in dataclasses.fields(kind) if callable(each.default_factory)}
         elif is_subclass(kind, msgspec.Struct):
-            names |= {each.encode_name for each in msgspec.structs.fields(kind) if callable(each.default_factory)}
+            made = {each.name for each in msgspec.structs.fields(kind) if callable(each.default_factory)}
+            steps = (step for step, name in name_steps(kind).items() if name in made)
+            names |= {step if isinstance(step, str) else f"[{step}]" for step in steps}
         elif pydantic_internals.is_model(kind):
             names |= {name for name, each in pydantic_internals.get_fields(kind).items() if each.default_factory}
         elif attrs.has(kind):

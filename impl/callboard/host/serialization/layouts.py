@@ -8,6 +8,7 @@ names, that a list has become a set, or that a class has renamed a field which i
 from collections.abc import Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from enum import Enum
+from itertools import chain
 from operator import attrgetter
 from typing import Any, Literal, Union
 
@@ -31,7 +32,7 @@ class Node(msgspec.Struct, omit_defaults=True):
     parts: dict[str, list[int]] = {}
     """The nodes that can be in each field or item, as indexes into the layout."""
     tag: str = ""
-    """What tells a class from the other members of a union."""
+    """What may tell a class from the other members of a union: a list of `field=value`, or a struct's `=tag`."""
 
 
 Layout = list[Node]
@@ -111,10 +112,10 @@ def _list_codes(shape: Shape) -> dict[str, str]:
 def _read_tag(shape: Shape) -> str:
     """Return a struct's tag, or else the values of the `Literal` fields by which pydantic selects a class."""
     if is_subclass(shape.kind, msgspec.Struct):
-        tags = {shape.kind.__struct_config__.tag} - {None}
+        tags = [("", each) for each in {shape.kind.__struct_config__.tag} - {None}]
     else:
-        tags = {choice for part in shape.parts.values() for choice in part.choices} if shape.has_fields else set()
-    return ",".join(sorted(encode(each).hex() for each in tags))
+        tags = [(name, each) for name, part in shape.parts.items() for each in part.choices if shape.has_fields]
+    return ",".join(sorted(f"{name}={encode(each).hex()}" for name, each in tags))
 
 
 def _list_open_fields(shape: Shape, *, is_state: bool) -> list[str]:
@@ -139,7 +140,7 @@ def find_conflict(old: Layout, new: Layout) -> str | None:
         if problem := _compare(before, after):
             return problem
         for key in filter(after.parts.__contains__, before.parts):
-            if swap := _find_swap(_list_tags(old, before.parts[key]), _list_tags(new, after.parts[key])):
+            if swap := _find_tag_swap(_list_tags(old, before.parts[key]), _list_tags(new, after.parts[key])):
                 return f"a stored `{swap[0]}` would be read as `{swap[1]}`. Restore the former tags"
             for pair in _match(old, before.parts[key], new, after.parts[key]):
                 if pair not in seen:
@@ -149,7 +150,22 @@ def find_conflict(old: Layout, new: Layout) -> str | None:
 
 
 def _list_tags(layout: Layout, members: list[int]) -> dict[str, str]:
-    return {layout[each].name: layout[each].tag for each in members if layout[each].tag}
+    """Return the name of the class that each tag selects. Only a field that no two classes agree on can select."""
+    tags = {layout[each].name: layout[each].tag.split(",") for each in members if layout[each].tag}
+    found: dict[str, str] = {}
+    for field in {tag.partition("=")[0] for tag in chain.from_iterable(tags.values())}:
+        pairs = [(tag, name) for name, own in tags.items() for tag in own if tag.startswith(f"{field}=")]
+        if len(dict(pairs)) == len(pairs) and {name for _, name in pairs} == tags.keys():
+            found.update(pairs)
+    return found
+
+
+def _find_tag_swap(old: dict[str, str], new: dict[str, str]) -> tuple[str, str] | None:
+    """Given the class of each tag, return a stored class and the one as which it would be read, unless renamed."""
+    for tag, name in sorted(old.items()):
+        if (reader := new.get(tag, name)) != name and (name in new.values() or reader in old.values()):
+            return name, reader
+    return None
 
 
 def _find_swap(old: dict[str, str], new: dict[str, str]) -> tuple[str, str] | None:
