@@ -6,6 +6,7 @@ from collections import OrderedDict
 from dataclasses import dataclass, field
 from datetime import date, timedelta
 from decimal import Decimal
+from enum import Enum
 from typing import Annotated, Any, Literal
 
 import msgspec
@@ -13,6 +14,8 @@ import pytest
 from pydantic import BaseModel, Field, create_model
 
 from callboard.host import Actor, ActorFailedError, HostRefusedError, KeyReusedError, entries, method, persistent
+from callboard.host.serialization.layouts import build_layout, find_conflict
+from callboard.host.serialization.type_hints import build_shape
 from callboard.testing import ActorTestCluster
 
 
@@ -226,3 +229,9 @@ async def test_stored_reminder_follows_the_held_change(change: str, wanted: list
         await cluster.client.actor(Job, "a").read()
         await cluster.advance(30_000)
     assert runs == wanted
+
+
+def test_enum_cannot_be_renumbered_while_a_tuple_becomes_a_list() -> None:
+    old, new = Enum("Side", ["BUY", "SELL"]), Enum("Side", ["SELL", "BUY"])
+    for before, after in ((tuple[old, old], list[new]), (list[old], tuple[new, new])):
+        assert "would read the stored" in find_conflict(*(build_layout(build_shape(each)) for each in (before, after)))

@@ -5,7 +5,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field, make_dataclass
-from datetime import UTC, date, datetime
+from datetime import UTC, date, datetime, timedelta
 from typing import Any
 from uuid import UUID, uuid4
 
@@ -109,10 +109,11 @@ async def read_old_entry(kind: Any, version: int = 1) -> int:
     [
         (UUID, uuid4),
         (date, lambda: datetime.now(UTC).date()),
+        (date, lambda: datetime.now(UTC).date() + timedelta(days=30)),
         (int, lambda: int(time.time())),
         (str, lambda: random.choice("AB")),
     ],
-    ids=["uuid", "today", "seconds", "coin"],
+    ids=["uuid", "today", "expiry", "seconds", "coin"],
 )
 async def test_entry_that_lacks_a_generated_field_is_refused(library: str, kind: Any, factory: Any) -> None:
     with pytest.raises(ActorFailedError, match=r"lacks the field 'added'.*a constant default"):

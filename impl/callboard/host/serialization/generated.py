@@ -16,15 +16,15 @@ from callboard.host.serialization.type_hints import COMPILED_MAX, Shape, is_subc
 
 FIRST_TRIES = 30
 """How often a missing field's default is compared at first, because a random choice can repeat itself."""
-_NEAR_S = 2 * 86_400
-"""Today's date is this close to the present in any time zone."""
+_NEAR_S = 5 * 365 * 86_400
+"""A factory's time that is this close to the present is taken to follow it, as an expiry date does."""
 
 
 def find_generated_field(stored: Any, fill: Callable[[], Any], shape: Shape, tries: int) -> str | None:
     """Return the name of a field that is missing from a stored value, and whose default is generated.
 
     No declaration tells `uuid4` from `list`, so the defaults are made several times and compared. A coarse clock, such
-    as `date.today`, passes that test. It shows as a factory that returns the present time.
+    as `date.today`, passes that test. It shows as a factory that returns a time near the present.
 
     Args:
         stored: The value in its plain form.
@@ -34,7 +34,7 @@ def find_generated_field(stored: Any, fill: Callable[[], Any], shape: Shape, tri
     """
     first = list(_list_added(stored, fill()))
     for name, default in first:
-        if name in _list_factory_fields(shape) and _is_present_time(default):
+        if name in _list_factory_fields(shape) and _is_near_present(default):
             return name
     for _ in range(tries if first else 0):
         for (name, default), (_, again) in zip(first, _list_added(stored, fill()), strict=False):
@@ -67,7 +67,7 @@ def has_factory_in_array(shape: Shape) -> bool:
     return any(name.startswith("[") for name in _list_factory_fields(shape))
 
 
-def _is_present_time(default: Any) -> bool:
+def _is_near_present(default: Any) -> bool:
     if isinstance(default, str):
         try:
             default = datetime.fromisoformat(default)

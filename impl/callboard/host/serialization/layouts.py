@@ -8,7 +8,7 @@ names, that a list has become a set, or that a class has renamed a field which i
 from collections.abc import Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from enum import Enum
-from itertools import chain
+from itertools import chain, product
 from operator import attrgetter
 from typing import Any, Literal, Union
 
@@ -139,14 +139,21 @@ def find_conflict(old: Layout, new: Layout) -> str | None:
         before, after = old[one], new[other]
         if problem := _compare(before, after):
             return problem
-        for key in filter(after.parts.__contains__, before.parts):
-            if swap := _find_tag_swap(_list_tags(old, before.parts[key]), _list_tags(new, after.parts[key])):
+        for stored, read in _pair_parts(before, after):
+            if swap := _find_tag_swap(_list_tags(old, stored), _list_tags(new, read)):
                 return f"a stored `{swap[0]}` would be read as `{swap[1]}`. Restore the former tags"
-            for pair in _match(old, before.parts[key], new, after.parts[key]):
+            for pair in _match(old, stored, new, read):
                 if pair not in seen:
                     seen.add(pair)
                     pairs.append(pair)
     return None
+
+
+def _pair_parts(old: Node, new: Node) -> Iterator[tuple[list[int], list[int]]]:
+    """Yield each stored part with the one that reads it. A list and a tuple can read each other's items."""
+    for (before, stored), (after, read) in product(old.parts.items(), new.parts.items()):
+        if before == after or (before == "items" and after.isdigit()) or (after == "items" and before.isdigit()):
+            yield stored, read
 
 
 def _list_tags(layout: Layout, members: list[int]) -> dict[str, str]:
