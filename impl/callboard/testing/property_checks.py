@@ -21,6 +21,7 @@ import msgspec
 
 from callboard.host.actor.base import Actor
 from callboard.host.actor.definition import ActorType
+from callboard.host.actor.entries import MapDeclaration
 from callboard.host.actor.schemas import find_misreading
 from callboard.host.common import pydantic_internals
 from callboard.host.serialization.declaration import Declaration
@@ -153,6 +154,10 @@ def check_releases(
                 with _label_failures(new.name, "the newer release cannot upgrade what the older one has stored: "):
                     _encode_state(new, new.decode(_encode_state(old, value)))
                 continue
+            if isinstance(new, MapDeclaration):
+                value = _draw(data, old.codec.shape, strategies)
+                with _label_failures(new.name, "the newer release cannot read what the older one has stored: "):
+                    new.decode_entry(b"", _encode_state(old, value))
             for own, other, who in ((new, old, "older"), (old, new, "newer")):
                 value = _draw(data, own.codec.shape, strategies)
                 changes = data.draw(st.lists(st.sampled_from(_CHANGES), min_size=1, max_size=3))

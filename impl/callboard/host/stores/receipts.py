@@ -5,6 +5,8 @@ removed together. Generated keys expire so soon that a sweep can read them all, 
 have a colon in their names, so no application can declare them, and an actor's deletion spares them.
 """
 
+from collections.abc import Iterable
+
 import msgspec
 
 from callboard.host.common.idempotency import AnswerKind, Key
@@ -75,6 +77,12 @@ def read_expiry(entry: bytes, stored: bytes) -> int:
 def list_rows(entry: bytes) -> tuple[bytes, ...]:
     """Return the stored keys of a receipt, given that of a generated key or of a row of the index."""
     return (entry, entry[NAME_START:]) if entry.startswith(EXPIRIES.first) else (entry,)
+
+
+def find_expired_rows(entries: Iterable[tuple[bytes, bytes]], before_ms: int) -> set[bytes]:
+    """Return the stored keys of the receipts among an actor's entries that expire before a Unix time."""
+    dated = (each for each in entries if each[0].startswith((EXPIRIES.first, GENERATED_KEYS.first)))
+    return {row for entry, stored in dated if read_expiry(entry, stored) < before_ms for row in list_rows(entry)}
 
 
 def build_rows(key: Key, receipt: Receipt) -> dict[bytes, bytes]:
