@@ -48,4 +48,7 @@ class Request:
 
     def compute_digest(self) -> bytes:
         """Identify the arguments, apart from an idempotency key or a message id."""
-        return b"" if self.called is None else compute_digest(self.called, self.arguments)
+        try:
+            return b"" if self.called is None else compute_digest(self.called, self.arguments)
+        except Exception:  # noqa: BLE001  # they may not have been validated yet, which will reject them
+            return b""
