@@ -10,7 +10,7 @@ from callboard.host.actor.definition import Method
 from callboard.host.common.errors import ActorFailedError
 from callboard.host.common.idempotency import KEY_ARGUMENT, decode_parts
 from callboard.host.runtime.activations.activation import SWEEP_TIMER
-from callboard.host.runtime.transactions.receipts import _Recent
+from callboard.host.runtime.transactions.receipts import Receipts, _Recent
 from callboard.host.runtime.turns.keyed_calls import KeyedCall, _Sweeper
 from callboard.host.stores.base import TIME_MAX_MS
 from harness.seeded_bugs.registry import Bug, Registrar, Scope
@@ -43,6 +43,7 @@ def receipts_are_swept_early(patched: pytest.MonkeyPatch) -> None:
         self._start_timer(self._activation, SWEEP_TIMER, partial(self._sweep, TIME_MAX_MS), 1_000, None)
 
     patched.setattr(_Sweeper, "_schedule", schedule)
+    patched.setattr(Receipts, "read_sweep_time_ms", lambda _: TIME_MAX_MS)
 
 
 @bug("RetriesPayOnce", needs=Scope.CLUSTER)
