@@ -66,6 +66,9 @@ class RawBookkeeper(Actor):
             # The host cannot tell such a reference from that of a thread which the cancelled writer has left behind.
             is_cancelled = is_writer and not isinstance(error, Exception)
             self.audit.may_fail |= is_cancelled and self.audit.plan.reference == "outside"
+            # A stream that is closed at a `yield` may not have saved yet, so that is a rollback as in `Audit.fail`.
+            is_closed = is_writer and isinstance(error, GeneratorExit) and bool(run.last_savepoint)
+            self.audit.may_fail |= is_closed and bool(self.audit.plan.reference)
             self.audit.may_fail |= self.audit.is_raw  # the activation ends, because nothing rolls back its attributes
             raise
         finally:

@@ -165,3 +165,12 @@ async def test_reentrant_call_fails_once_its_index_refers_to_undone_objects() ->
         with pytest.raises(ActorFailedError):
             await outer
         assert ["acknowledged"] not in CACHE
+
+
+async def test_reentrant_call_that_cannot_write_fails_for_changing_a_copy() -> None:
+    async with ActorTestCluster([Cart]) as cluster:
+        cart = cluster.client.actor(Cart, "a")
+        await cart.read(["cache"])
+        with pytest.raises(ActorFailedError, match="a change through that cannot be stored"):
+            await cart.write(["add", "call back"])
+        assert ["acknowledged"] not in CACHE
