@@ -169,7 +169,7 @@ async def advance_with_restarts(cluster: ActorTestCluster, duration_s: int, send
         await cluster.advance(5000)
         if sum(name.startswith("host") for name in cluster.processes) == sender_hosts:
             name = cluster._next_name()
-            cluster._start_process(name).start(cluster._start_host(name))
+            cluster._start_process(name).start(cluster._start_host(name, None))
 
 
 @slow
@@ -236,7 +236,7 @@ async def test_a_message_that_crashes_its_host_backs_off(shares_host: bool) -> N
             await cluster.advance(25_000)  # meanwhile, attempts find no host
             assert len(Stock.runs) == crashes
             name = cluster._next_name()
-            cluster._start_process(name).start(cluster._start_host(name))
+            cluster._start_process(name).start(cluster._start_host(name, None))
             await cluster.advance(40_000)
         assert Stock.runs == [13] * 3
         assert "keeps losing its host" in list_problems(cluster)[0]
