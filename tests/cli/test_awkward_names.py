@@ -125,7 +125,7 @@ async def test_no_command_prints_an_awkward_argument_raw(seed, tmp_path, monkeyp
 @pytest.mark.parametrize("seed", range(2))
 async def test_awkward_names_in_a_cluster_stay_text(seed, tmp_path, monkeypatch, caplog):
     generator = random.Random(seed)
-    namespace = make_name(generator, SHELL)
+    namespace = make_name(generator, [each for each in SHELL if "$" not in each])  # CALLBOARD_NAMESPACE refuses that
     hosts = [make_name(generator, SHELL, SPACES) for _ in range(2)]
     actor_id = make_name(generator, CONTROLS) + make_name(generator, SHELL, SPACES)  # findings shorten an id
     actor = "--", "Trial", actor_id
@@ -186,7 +186,7 @@ async def test_awkward_names_in_a_cluster_stay_text(seed, tmp_path, monkeypatch,
         for command in commands:
             await check(*(await asyncio.to_thread(split_like_a_shell, command))[1:])
         assert list(replica.state.host_namespaces) == [namespace]
-        assert "cordoned or draining" not in await check("handoff")
+        assert "cordoned, draining or leaving" not in await check("handoff")
 
 
 @pytest.mark.slow

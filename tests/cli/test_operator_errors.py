@@ -296,7 +296,7 @@ async def test_a_backup_to_unusable_output_is_not_recorded(redirection: str, cod
         assert (process.returncode, replica.state.last_backup_ms) == (code, 0), stderr
 
 
-ALL_CORDONED = "All hosts of Cart, Lamp in namespace carts are cordoned or draining (h1, h2): they keep their actors"
+ALL_CORDONED = "All hosts of Cart, Lamp in namespace carts are cordoned, draining or leaving (h1, h2): they keep"
 
 CASES: list[tuple[tuple[str, ...], int, str, str]] = [
     # arguments, exit code, standard output, standard error

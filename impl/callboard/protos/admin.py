@@ -34,6 +34,14 @@ def explain_fault(member: admin_pb2.Member) -> str:
     return f"faulty, but not drained: {describe_fault(member.fault)}" if member.fault else ""
 
 
+def can_take_over(member: admin_pb2.Member) -> bool:
+    """Return whether a member would get the slots of an actor type if no other host could take them.
+
+    An automatic drain does not prevent that, because it ends when it would leave a type without a receiver.
+    """
+    return not (member.cordoned or member.draining or member.host.leaving)
+
+
 def get_machine(address: str) -> str:
     """Return the host part of host:port."""
     return address.rpartition(":")[0]

@@ -114,7 +114,7 @@ async def test_the_page_says_what_a_drain_does_and_keeps_the_users_place(chromiu
 
             await page.get_by_role("button", name="h3").press("Enter")
             await page.get_by_role("button", name="Drain").press("Enter")
-            await expect_text(page, "#consequence", "All hosts of Lamp will be cordoned or draining: they keep their")
+            await expect_text(page, "#consequence", "All hosts of Lamp will be cordoned, draining or leaving: they")
             assert "move to other hosts" not in await page.inner_text("#consequence")
             await page.locator("#yes").press("Enter")
             await expect_text(page, "#rows", "h3draining")
