@@ -37,7 +37,8 @@ class Request:
     @classmethod
     def for_body(cls, turn: Turn) -> Request:
         """Return the request that a turn runs once its actor is active."""
-        if isinstance(caller := turn.caller, _Call):
+        caller: object = turn.caller
+        if isinstance(caller, _Call):
             return cls(turn.key, turn.what, caller.called, caller.call.arguments)
         return cls(turn.key, turn.what)
 
