@@ -144,7 +144,7 @@ def test_site_renders_names_signatures_and_examples(tmp_path: Path) -> None:
     # A member has its own heading, or is among the attributes of its class or, like `definite`, of a base class.
     for name in PUBLIC - set(re.findall(r'id="(callboard[\w.]+)"', pages)):
         owner, _, member = name.rpartition(".")
-        entry = strip_tags(entries["callboard.host.CallError" if member == "definite" else owner])
+        entry = strip_tags(entries["callboard.host.CallError" if member in {"definite", "retryable"} else owner])
         assert re.search(rf"^ *{member}$", entry.partition("Attributes:")[2], re.MULTILINE), name
 
     examples = re.findall(r'<details class="example".*?</details>', pages, re.DOTALL)

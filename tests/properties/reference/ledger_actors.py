@@ -193,7 +193,9 @@ class RawBookkeeper(Actor):
     async def receive(self, name: str) -> None:
         with self.running() as run:
             handler, _ = self.scripts.handlers[name.encode()]
-            await self.apply_all(run, [*handler.steps, handler.wait_ms])
+            is_raw = self.audit.is_raw  # a message cannot save raw state
+            steps = [each for each in handler.steps if not (is_raw and str(each).startswith("write"))]
+            await self.apply_all(run, [*steps, handler.wait_ms])
             if handler.own != "nothing":
                 await self.send(run, Send(Handler([], "nothing", 0, "return")))
             await self.end_handler(run, handler, name, name.encode())
