@@ -235,3 +235,21 @@ def test_enum_cannot_be_renumbered_while_a_tuple_becomes_a_list() -> None:
     old, new = Enum("Side", ["BUY", "SELL"]), Enum("Side", ["SELL", "BUY"])
     for before, after in ((tuple[old, old], list[new]), (list[old], tuple[new, new])):
         assert "would read the stored" in find_conflict(*(build_layout(build_shape(each)) for each in (before, after)))
+
+
+async def test_argument_of_a_newer_release_is_no_unsaved_change() -> None:
+    class Till(Actor):
+        reentrant = True
+        total = persistent(Audit)
+
+        @method
+        async def pay(self, amount: Amount) -> None:
+            await self.context.actor(Till, "a").visit()
+
+        @method
+        async def visit(self) -> None:
+            self.total.day = date(2020, 1, 1)
+
+    async with ActorTestCluster([Till]) as cluster:
+        arguments = msgspec.msgpack.encode({"amount": {"cents": 5, "coupon": None}})
+        assert await cluster.client.call("Till", "a", "pay", arguments) == msgspec.msgpack.encode(None)
