@@ -47,7 +47,7 @@ class Worker:
             self.check()
 
     def check(self) -> None:
-        self.budget.update(self.held)
+        self.budget.update(lambda: self.held)
         while self.held > self.budget.bytes_max:
             self.actors.pop(0)
             self.evicted += 1
@@ -141,8 +141,8 @@ def test_every_limit_counts_and_a_failed_read_changes_nothing() -> None:
         return usages
 
     budget = MemoryBudget(read)
-    budget.update(0)
+    budget.update(lambda: 0)
     assert budget.bytes_max == 40_000
     usages.clear()
-    budget.update(0)
+    budget.update(lambda: 0)
     assert budget.bytes_max == 40_000

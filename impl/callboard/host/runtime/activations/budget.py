@@ -92,12 +92,13 @@ class MemoryBudget:
             shortage.has_new = True
             shortage.has_new_unmeasured |= not is_measured
 
-    def update(self, held: int) -> None:
-        """Read the usage, and adjust the budget. `held` is the estimate for all activations."""
+    def update(self, estimate: Callable[[], int]) -> None:
+        """Read the usage, and adjust the budget. Only a shortage calls `estimate` for the bytes of all activations."""
         try:
             usages = self._read_memory()
         except OSError:
             return
+        held = estimate() if any(each.used >= THRESHOLD * each.limit for each in usages) else 0
         former, self._shortages = self._shortages, {}
         for usage in usages:
             if usage.used >= (threshold := THRESHOLD * usage.limit):
