@@ -38,7 +38,7 @@ CONSOLE_PORT = 8080
     "--feature-level",
     type=click.IntRange(1, KNOWN_FEATURE_LEVEL),
     help="Upgrade the data directory to this feature level. Releases that lack it can then no longer use the "
-    "directory.  [default: the latest for a new directory, otherwise unchanged]",
+    "directory.  [default: the latest for an unused directory, otherwise unchanged]",
 )
 @make_command_argument(required=False)
 @click.pass_context
