@@ -151,7 +151,7 @@ def _lint_checks(cfg: Cfg, module: Path, directories: list[Path]) -> Iterator[st
     Yields:
         Error messages.
     """
-    if not (cfg.invariants or cfg.properties or cfg.deadlock):
+    if not (cfg.invariants or cfg.properties or cfg.deadlock or cfg.has("POSTCONDITION")):
         yield "the configuration checks nothing: it has no INVARIANT, no PROPERTY, and CHECK_DEADLOCK FALSE"
     temporal = temporal_by_name(module, directories) if cfg.properties else {}
     replaced = dict(re.findall(r"(\w+) ?<- ?(\w+)", " ".join(cfg.names("CONSTANT"))))
