@@ -6,8 +6,8 @@ from pathlib import Path
 
 import click
 
-PLACES = ("/usr/sbin", str(Path(__file__).resolve().parents[2] / ".tools"))
-"""Directories to search after PATH."""
+TOOLS = Path(__file__).resolve().parents[2] / ".tools"
+"""What setup has installed. It comes before PATH, which may have a version that setup has replaced."""
 
 
 class MissingProgramError(click.ClickException):
@@ -26,7 +26,7 @@ def suggest_package(package: str) -> str:
 
 def find_program(name: str, how: str) -> str:
     """Return a program's path, or raise MissingProgramError with the installation hint `how`."""
-    found = shutil.which(name, path=os.pathsep.join([os.environ["PATH"], *PLACES]))
+    found = shutil.which(name, path=os.pathsep.join([str(TOOLS), os.environ["PATH"], "/usr/sbin"]))
     if found is None:
         raise MissingProgramError(f"no {name}: {how}")
     return found

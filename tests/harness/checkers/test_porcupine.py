@@ -119,7 +119,7 @@ def test_porcupine_failure_is_reported(tmp_path: Path) -> None:
 def test_missing_go_toolchain_is_reported_without_failing_the_run(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("harness.cluster.programs.PLACES", ())
+    monkeypatch.setattr("harness.cluster.programs.TOOLS", "/nonexistent")
     monkeypatch.setenv("PATH", str(tmp_path))
     result = recheck(tmp_path / HISTORY, [], 1)
     assert result.verdict is Verdict.NOT_EXERCISED
