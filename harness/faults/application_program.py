@@ -8,6 +8,7 @@ SIGTERM, then check the invariant and trace the result). DIRECTORY becomes the w
 
 import argparse
 import asyncio
+import json
 import os
 import reprlib
 import signal
@@ -15,9 +16,12 @@ import sys
 import traceback
 from importlib import import_module
 from pathlib import Path
+from typing import override
 
 from callboard.host import CallSettings, PostgresStore, Router, SqliteStore
 from callboard.host.actor.definition import build_actor_types
+from callboard.host.runtime.activations.failures import RUN_OBSERVER
+from callboard.testing.outcomes import Outcomes
 from callboard.testing.workload import Workload, WorkloadRun, check_definition
 from callboard.util.text import escape_unprintable
 from harness.checkers.application import APPLICATION
@@ -36,6 +40,28 @@ LIBRARY = (
     sys.base_prefix + "/lib",
     "<",
 )
+
+
+class SharedOutcomes(Outcomes):
+    """The outcomes of all hosts. Each appends its new ones to a file, which outlasts a crash of that host."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._path = Path("outcomes.jsonl").absolute()
+        self._path.touch()
+
+    @override
+    def add(self, name: str, error: str | None) -> None:
+        super().add(name, error)
+        with self._path.open("a") as file:
+            file.write(json.dumps([name, error]) + "\n")
+
+    def read_all(self) -> Outcomes:
+        """Return what all hosts have recorded so far."""
+        outcomes = Outcomes()
+        for line in self._path.read_text().splitlines():
+            outcomes.add(*json.loads(line))
+        return outcomes
 
 
 def load_workload(reference: str) -> type[Workload]:
@@ -103,6 +129,7 @@ async def run_workload(workload: Workload, options: argparse.Namespace) -> None:
                     trace.write(STEPPING)
                     await is_healed.wait()
                 await run.check()
+                SharedOutcomes().read_all().check(workload.may_always_raise)
             except Exception as error:  # noqa: BLE001 - any exception of the workload is a finding
                 traceback.print_exc()
                 finding = describe_error(error)
@@ -117,6 +144,7 @@ def main() -> int:
     os.chdir(directory)
     workload = load_workload(reference)
     if role == "host":
+        RUN_OBSERVER.set(SharedOutcomes().observe)
         return workload_host.main(arguments, workload.actors)
     if role == "workload":
         parser = argparse.ArgumentParser()

@@ -1,6 +1,8 @@
 """Counts and logs the exceptions of actors, and converts them into errors for callers."""
 
 import asyncio
+from collections.abc import Callable
+from contextvars import ContextVar
 
 from callboard.host.actor.references import release_frames
 from callboard.host.actor.turn import Turn, get_current_turn
@@ -12,6 +14,11 @@ from callboard.host.common.remote_errors import format_message, serialize_except
 REPORT_THRESHOLD = 3
 """Consecutive failures after which a reminder or an owned key is reported to operators."""
 
+type RunObserver = Callable[[str, str, BaseException | None], None]
+"""Is told the actor type, the method and the exception, if any, of each run that the host has not cancelled."""
+RUN_OBSERVER = ContextVar[RunObserver | None]("run_observer", default=None)
+"""Observes the hosts that are created in this context. A test sets it, because no caller sees a reminder fail."""
+
 
 class TurnFailures:
     """Handles exceptions from an actor's constructor, hooks and methods."""
@@ -19,6 +26,7 @@ class TurnFailures:
     def __init__(self, stats: Stats, warnings: TurnWarnings) -> None:
         self._stats = stats
         self._warnings = warnings
+        self.observer = RUN_OBSERVER.get()
 
     def convert(self, kind: type[ActorFailedError], turn: Turn, error: BaseException) -> ActorFailedError:
         """Return the caller's error for an actor's exception, after passing the exception to `record`.
@@ -44,6 +52,8 @@ class TurnFailures:
         if isinstance(error, GeneratorExit) and get_current_turn() is not turn:
             raise error
         self._stats.types[turn.key.actor_type].methods[turn.method].failed += 1
+        if self.observer is not None:
+            self.observer(turn.key.actor_type, turn.method, error)
         if type(error) is OutcomeUnknownError and turn.is_save_failure(error):  # not a bug of the actor
             self._warnings.warn("a turn's shared commit failed", turn=turn.name, error=str(error))
         else:
