@@ -51,7 +51,7 @@ def _locate(entry: Property, field: str, suite: Suite) -> Path | None:
             return ROOT / "harness" / "faults" / "verdicts.py" if entry.checker in MEANING else None
         case _:
             bug = BUGS.get(entry.bug)
-            return ROOT / "harness" / "seeded_bugs" / f"{bug.part}.py" if bug and entry.name in bug.properties else None
+            return bug.file if bug and entry.name in bug.properties else None
 
 
 def render_table(properties: Iterable[Property]) -> str:

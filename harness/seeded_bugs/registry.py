@@ -1,15 +1,20 @@
 """Declares and injects seeded bugs."""
 
+import tomllib
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from enum import Enum
+from functools import partial
+from pathlib import Path
 
+import msgspec
 import pytest
 from attrs import frozen
 
 from callboard.core.state import membership, snapshot
 from callboard.core.state.versions import Policy
 from callboard.server import state_machine
+from harness.seeded_bugs.edits import Edit, apply_edits
 
 Prepare = Callable[[pytest.MonkeyPatch], None]
 
@@ -34,7 +39,8 @@ class Bug:
         what: A one-line description.
         properties: A detector must report one of these. Empty if the symptoms, such as logged errors or a process exit,
             correspond to no property.
-        prepare: Applies the patches.
+        prepare: Applies the edits.
+        file: The file that declares it.
         origin: Another project's bug report that inspired it, if any.
         policy: The namespace policy under which it occurs.
         needs: The smallest setup that exposes it.
@@ -44,14 +50,39 @@ class Bug:
     what: str
     properties: tuple[str, ...]
     prepare: Prepare
+    file: Path
     origin: str = ""
     policy: Policy = Policy.EXCLUSIVE
     needs: Scope = Scope.PART
 
     @property
     def part(self) -> str:
-        """The affected component: the name of the module that defines the bug."""
-        return self.prepare.__module__.rpartition(".")[2]
+        """The affected component: the name of the file that declares the bug."""
+        return self.file.stem
+
+
+class _Declaration(msgspec.Struct, forbid_unknown_fields=True):
+    what: str
+    edits: list[list[str]]
+    breaks: tuple[str, ...] = ()
+    origin: str = ""
+    policy: Policy = Policy.EXCLUSIVE
+    needs: Scope = Scope.PART
+
+
+def load_bugs(file: Path) -> Iterator[Bug]:
+    """Yield the bugs of a TOML file. Raises ValueError if a declaration is malformed."""
+    for name, table in tomllib.loads(file.read_text(encoding="utf-8")).items():
+        try:
+            bug = msgspec.convert(table, _Declaration)
+        except msgspec.ValidationError as error:
+            raise ValueError(f"{file}: {name}: {error}") from None
+        if not bug.edits or any(len(each) not in {2, 3} for each in bug.edits):
+            raise ValueError(f"{file}: {name} needs edits, each [function, find, replace] or [function, statements]")
+        edits = [Edit(address, find[0] if find else None, text) for address, *find, text in bug.edits]
+        yield Bug(
+            name, bug.what, bug.breaks, partial(apply_edits, name, edits), file, bug.origin, bug.policy, bug.needs
+        )
 
 
 IMPORTED = {"apply": membership, "decode_state": snapshot, "encode_state": snapshot}
@@ -83,7 +114,8 @@ class Registrar:
             lines = (prepare.__doc__ or "").strip().splitlines()
             assert lines, f"{prepare.__name__} needs a docstring"
             what = lines[0].rstrip(".")
-            self.bugs.append(Bug(prepare.__name__, what, properties, prepare, origin, policy, needs))
+            file = Path(prepare.__code__.co_filename)
+            self.bugs.append(Bug(prepare.__name__, what, properties, prepare, file, origin, policy, needs))
             return prepare
 
         return register

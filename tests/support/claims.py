@@ -2,7 +2,6 @@
 
 import json
 from collections.abc import Generator
-from functools import wraps
 from pathlib import Path
 from typing import Any
 
@@ -56,7 +55,6 @@ def _discard_on_injection(name: str, pending: set[str], patched: pytest.MonkeyPa
 
     bug = BUGS[name]
 
-    @wraps(bug.prepare)
     def prepare(monkeypatch: pytest.MonkeyPatch) -> None:
         pending.discard(name)
         bug.prepare(monkeypatch)

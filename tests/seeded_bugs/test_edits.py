@@ -1,0 +1,65 @@
+"""Tests that each seeded bug still fits the source, and how edits are applied."""
+
+from pathlib import Path
+
+import pytest
+
+from callboard.core.hosts import connection, leases
+from callboard.core.hosts.host import SentRenewals
+from harness.seeded_bugs import BUGS, inject_bug
+from harness.seeded_bugs.edits import Edit, EditError, apply_edits
+from harness.seeded_bugs.registry import load_bugs
+
+
+def test_every_edit_fits_the_source() -> None:
+    problems = []
+    for bug in BUGS.values():
+        try:
+            with inject_bug(bug):
+                pass
+        except EditError as error:
+            problems.append(str(error))
+    assert not problems, "\n".join(problems)
+
+
+def test_edit_reaches_importers_until_it_is_undone() -> None:
+    was_stalled, code = vars(connection)["was_stalled"], leases.was_stalled.__code__
+    with pytest.MonkeyPatch.context() as patched:
+        apply_edits("bug", [Edit("was_stalled", ">=", "<")], patched)
+        assert was_stalled(0, 0)
+    assert not was_stalled(0, 0)
+    assert (was_stalled.__code__, vars(was_stalled), "seeded" in vars(leases)) == (code, {}, False)
+
+
+def test_two_bugs_can_edit_one_method(monkeypatch: pytest.MonkeyPatch) -> None:
+    apply_edits("one", [Edit("SentRenewals.begin", "self.number  +=\n1", "self.number += 2")], monkeypatch)
+    apply_edits("other", [Edit("SentRenewals.begin", None, "now_ms = seeded.setdefault(1, now_ms)")], monkeypatch)
+    renewals = SentRenewals()
+    renewals.begin(5)
+    renewals.begin(6)
+    assert renewals.sent_ms == {2: 5, 4: 5}
+    assert SentRenewals.begin.__code__.co_qualname == "SentRenewals.begin"
+
+
+@pytest.mark.parametrize(
+    ("edit", "problem"),
+    [
+        (Edit("was_stalled", "no such text", ""), "once, not 0 times"),
+        (Edit("was_stalled", "now_ms", ""), r"once, not \d times"),
+        (Edit("was_stalled", None, "return renamed"), "not defined: renamed"),
+        (Edit("was_stalled", None, "return ("), "never closed"),
+        (Edit("SentRenewals.renamed", None, "return"), "no such function"),
+        (Edit("router:was_stalled", None, "return"), "no such function"),
+        (Edit("SentRenewals.begin", None, "super().begin()"), "cannot add"),
+    ],
+)
+def test_edit_that_does_not_fit_names_its_bug(edit: Edit, problem: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    with pytest.raises(EditError, match=f"seeded bug my_bug .*{problem}"):
+        apply_edits("my_bug", [edit], monkeypatch)
+
+
+@pytest.mark.parametrize("rest", ["edits = []", 'edits = [["f"]]', 'edits = [["f", "pass"]]\nbraeks = []'])
+def test_malformed_declaration_is_refused(rest: str, tmp_path: Path) -> None:
+    (file := tmp_path / "part.toml").write_text(f'[my_bug]\nwhat = "A bug"\n{rest}\n')
+    with pytest.raises(ValueError, match=r"part\.toml: my_bug"):
+        list(load_bugs(file))
