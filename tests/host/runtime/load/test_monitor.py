@@ -136,14 +136,14 @@ async def test_turns_work_with_wrapping_task_factory() -> None:
 
 
 async def test_eager_task_factory_is_visible_inside_a_turn() -> None:
-    """`get_task_factory()` must return the eager factory in a turn, because anyio's task groups need to detect it."""
+    """`get_task_factory()` must return an eager factory in a turn, because anyio's task groups need to detect it."""
     eager = asyncio.eager_task_factory
 
     class Observer(Actor):
         @method
         async def sees_factory(self) -> bool:
             await asyncio.sleep(0)
-            return asyncio.get_running_loop().get_task_factory() is eager
+            return getattr(asyncio.get_running_loop().get_task_factory(), "__code__", None) is eager.__code__
 
     async with ActorTestCluster([Observer]) as cluster:
         asyncio.get_running_loop().set_task_factory(eager)

@@ -1,0 +1,153 @@
+"""Runs one step of an actor's code, and attaches a watch to each task that the step starts.
+
+A *step* is what a coroutine does between two suspensions. For the length of a step, and no longer, the event loop has
+two hooks. The task factory sees the tasks of `create_task`, and wraps their coroutines. `asyncio.Task(...)` bypasses
+the factory, and shows itself only by passing its first step to `loop.call_soon`, which is therefore the second hook.
+"""
+
+import asyncio
+from collections.abc import Callable, Coroutine, Generator
+from functools import partial
+from types import CoroutineType
+from typing import Any, override
+
+from attrs import define
+
+from callboard.host.actor.scope import get_own_scope
+from callboard.host.actor.turn import StepWatch, Turn, get_current_turn
+from callboard.host.runtime.transactions.watches import TaskWatch
+
+type Work = Coroutine[Any, Any, Any]
+
+
+def run_step(owner: Any, wrap: Callable[[Any, Any], Any] | None, resume: Callable[..., Any], *arguments: Any) -> Any:
+    """Return `resume(*arguments)`, which runs one step.
+
+    Args:
+        owner: The turn or task that the step belongs to. Its `watch`, if any, can change during the step.
+        wrap: Gets the owner and the coroutine of each new task, and returns the coroutine that the task will run.
+        resume: Usually the `send` or `throw` of a coroutine.
+        *arguments: The arguments of `resume`.
+    """
+    loop = asyncio.get_running_loop()
+    previous = loop.get_task_factory()
+    factory: Any = partial(_create_task, previous, owner, wrap)
+    if previous is not None and getattr(previous, "__code__", None) is asyncio.eager_task_factory.__code__:
+        factory = _make_eager(factory)
+    loop.set_task_factory(factory)
+    if is_outermost := "call_soon" not in (hooks := vars(loop)):
+        hooks["call_soon"] = partial(_call_soon, loop.call_soon)
+    try:
+        if owner.watch is not None:
+            owner.watch.begin_step()
+        return resume(*arguments)
+    finally:
+        del arguments  # a thrown exception refers to this frame, and the cycle would keep the task's objects alive
+        if is_outermost:
+            del hooks["call_soon"]
+        if loop.get_task_factory() is factory:  # otherwise the step has installed its own
+            loop.set_task_factory(previous)
+        if owner.watch is not None:
+            owner.watch.end_step()
+
+
+def is_within_step() -> bool:
+    """Return whether `run_step` is running, as it is during the first step of an eager task."""
+    return getattr(asyncio.get_running_loop().call_soon, "func", None) is _call_soon
+
+
+def _make_eager(factory: Callable[..., Any]) -> Any:
+    """Return a factory that anyio recognizes as eager. Its task groups then call `construct`, to start lazily."""
+
+    def construct(work: Work, *, loop: Any, eager_start: bool | None = False, **options: Any) -> Any:
+        return factory(loop, work, eager_start=eager_start, **options)
+
+    return asyncio.create_eager_task_factory(construct)
+
+
+def _create_task(previous: Any, owner: Any, wrap: Any, loop: Any, work: Any, **options: Any) -> Any:
+    installed = loop.get_task_factory()
+    loop.set_task_factory(previous)
+    try:
+        if _is_application_code(work):
+            if (watch := _watch(work)) is not None:
+                work = WatchedCoroutine(work, watch)
+            if wrap is not None:
+                work = wrap(owner, work)
+        return loop.create_task(work, **options)
+    finally:
+        loop.set_task_factory(installed)
+
+
+def _is_application_code(work: object) -> bool:
+    """Return False for callboard's own tasks, such as a connection's, which serve other turns as well."""
+    frame = getattr(work, "cr_frame", None) if type(work) in (CoroutineType, WatchedCoroutine) else None
+    return frame is not None and not frame.f_globals.get("__name__", "").startswith("callboard.")
+
+
+def _watch(work: object) -> Any:
+    """Return the `TaskWatch` for a coroutine that the running code starts, unless it has one or needs none."""
+    scope = get_own_scope()
+    return scope.watch_task(scope, work) if scope and isinstance(work, CoroutineType) else None
+
+
+class WatchedCoroutine(Coroutine[Any, Any, Any]):
+    """A task's coroutine, with its steps watched. Debuggers see the frame and state of `work`."""
+
+    def __init__(self, work: Work, watch: TaskWatch) -> None:
+        self._work = work
+        self.watch = watch
+
+    @override
+    def send(self, value: Any) -> Any:
+        return self._work.send(value) if self.watch.is_harmless else run_step(self, None, self._work.send, value)
+
+    @override
+    def throw(self, *arguments: Any) -> Any:
+        try:
+            return run_step(self, None, self._work.throw, *arguments)
+        finally:
+            del arguments  # as in `run_step`
+
+    @override
+    def close(self) -> None:
+        self._work.close()
+
+    @override
+    def __await__(self) -> Generator[Any, None, Any]:
+        raise TypeError("only its task can run this coroutine")
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._work, name)
+
+
+def _call_soon(call_soon: Callable[..., Any], callback: Any, *arguments: Any, **options: Any) -> Any:
+    if type(callback).__name__ == "TaskStepMethWrapper":  # a task is new, or has awaited `sleep(0)`
+        task = callback.__self__
+        if _is_application_code(work := task.get_coro()) and (watch := _watch(work)) is not None:
+            watch.task = task
+            callback = partial(_BareTask(task, watch, get_current_turn()).step, callback)
+    return call_soon(callback, *arguments, **options)
+
+
+@define(eq=False)
+class _BareTask:
+    """A task that no factory has made. Its coroutine cannot be replaced, so its callbacks are wrapped instead."""
+
+    _task: Any
+    _watch: TaskWatch
+    _turn: Turn | None
+
+    @property
+    def watch(self) -> StepWatch:
+        """The watch of the turn, which checks its own tasks while it runs, or else that of the task."""
+        return (self._turn and self._turn.watch) or self._watch
+
+    def step(self, resume: Callable[..., Any], *arguments: Any) -> None:
+        """Run a step, and take the place of the callback that the task has just added to the future that it awaits."""
+        run_step(self, None, resume, *arguments)
+        future = self._task._fut_waiter  # noqa: SLF001  # asyncio has no public name for these two
+        if not self._watch.is_harmless and (callbacks := getattr(future, "_callbacks", None)):
+            wake, context = callbacks[-1]
+            future.remove_done_callback(wake)
+            future.add_done_callback(partial(self.step, wake), context=context)
