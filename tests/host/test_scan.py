@@ -13,18 +13,31 @@ from callboard.host import (
     SqliteStore,
     StateError,
     StoreError,
-    VersionConflictError,
     entries,
     method,
     persistent,
     scan_entries,
     scan_state,
 )
-from callboard.host.scan import ENTRIES_PER_PAGE
-from callboard.host.stores.scan import PAGE_SIZE
+from callboard.host.stores.base import ActorKey, ActorQuery, Commit
+from callboard.host.stores.entries import EntryKeys
+from callboard.host.stores.scan import PAGE_BYTES, EntryQuery, scan_map, scan_states
 from callboard.testing import ActorTestCluster
 
 T = TypeVar("T")
+PAGE_SIZE = 4
+
+
+@pytest.fixture(autouse=True)
+def small_pages(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("callboard.host.stores.scan.PAGE_SIZE", PAGE_SIZE)
+
+
+@pytest.fixture(params=["memory", pytest.param("sqlite", marks=pytest.mark.slow), "postgres"])
+def store(request, tmp_path):
+    if request.param == "postgres":
+        return PostgresStore(request.getfixturevalue("database_server").new_database())
+    return SqliteStore(tmp_path / "state.db") if request.param == "sqlite" else MemoryStore()
 
 
 @dataclass
@@ -57,13 +70,8 @@ async def collect(scan):
     return [each async for each in scan]
 
 
-@pytest.mark.parametrize("kind", ["memory", pytest.param("sqlite", marks=pytest.mark.slow), "postgres"])
-async def test_a_scan_returns_all_pages_of_one_class_and_activates_nothing(kind, tmp_path, request) -> None:
-    if kind == "postgres":
-        store = PostgresStore(request.getfixturevalue("database_server").new_database())
-    else:
-        store = SqliteStore(tmp_path / "state.db") if kind == "sqlite" else MemoryStore()
-    ids, amounts = [f"w{number:02}" for number in range(PAGE_SIZE + 2)], range(-1, 2 * ENTRIES_PER_PAGE - 1)
+async def test_a_scan_returns_all_pages_of_one_class_and_activates_nothing(store) -> None:
+    ids, amounts = [f"w{number:02}" for number in range(PAGE_SIZE + 2)], range(-1, 2 * PAGE_SIZE - 1)
     async with ActorTestCluster([Wallet, Savings], store=store) as cluster:
         for name in (*ids, "closed"):
             await cluster.client.actor(Wallet, name).pay([int(name[1:]) if name in ids else 1])
@@ -83,25 +91,44 @@ async def test_a_scan_returns_all_pages_of_one_class_and_activates_nothing(kind,
 async def test_a_scan_of_entries_continues_after_a_commit() -> None:
     async with ActorTestCluster([Wallet]) as cluster:
         wallet, keys = cluster.client.actor(Wallet, "w"), []
-        await wallet.pay(list(range(ENTRIES_PER_PAGE + 1)))
+        await wallet.pay(list(range(PAGE_SIZE + 1)))
         async for _, key, _ in scan_entries(cluster.store, "default", Wallet, Wallet.payments):
             keys.append(key)
             await wallet.pay([100])
-        assert keys == [*range(ENTRIES_PER_PAGE + 1), 100]
+        assert keys == [*range(PAGE_SIZE + 1), 100]
 
 
-async def test_a_scan_of_entries_gives_up_on_an_actor_that_always_commits_first(monkeypatch) -> None:
-    async with ActorTestCluster([Wallet]) as cluster:
-        wallet, read = cluster.client.actor(Wallet, "w"), cluster.store.read_entries
-        await wallet.pay([1])
+async def test_pages_of_entries_span_actors_and_skip_other_maps(store) -> None:
+    counts = [1, 0, 2 * PAGE_SIZE + 1, 2, *[0] * PAGE_SIZE, PAGE_SIZE, 1, 0, 3]
+    async with ActorTestCluster([Wallet], store=store) as cluster:
+        for number, count in enumerate(counts):
+            await cluster.client.actor(Wallet, f"w{number:02}").pay(list(range(count)))
+        expected = [(f"w{number:02}", key, Balance(key)) for number, count in enumerate(counts) for key in range(count)]
+        assert await collect(scan_entries(store, "default", Wallet, Wallet.payments)) == expected
+        assert await collect(scan_entries(store, "default", Wallet, Wallet.payments, after="w09")) == expected[-3:]
 
-        async def read_late(*arguments):
-            await wallet.pay([1])
-            return await read(*arguments)
 
-        monkeypatch.setattr(cluster.store, "read_entries", read_late)
-        with pytest.raises(VersionConflictError, match="each of 100 attempts"):
-            await collect(scan_entries(cluster.store, "default", Wallet, Wallet.payments))
+@pytest.mark.slow
+async def test_large_values_end_a_page_but_not_the_scan(store) -> None:
+    keys, ids, value = EntryKeys("map", int), "abcde", bytes(PAGE_BYTES // 2)
+    await store.open()
+    try:
+        for each in ids:
+            key = ActorKey("shop", "Cart", each)
+            await store.commit(Commit(key, value, expected_version=0, fence=0, entries=((keys.encode(1), value),)))
+        states = await store.list_states(ActorQuery("shop", "Cart"))
+        rows = await store.list_entries(EntryQuery("shop", "Cart", [*ids], keys.first, keys.end, keys.first, 100))
+        assert [row[0] for row in states] == [row[0] for row in rows] == ["a", "b"]
+        assert [row[0] async for row in scan_states(store, "shop", "Cart")] == [*ids]
+        assert [row[0] async for page in scan_map(store, "shop", "Cart", keys) for row in page] == [*ids]
+    finally:
+        await store.close()
+
+
+async def test_a_custom_store_without_scans_is_told_what_it_lacks(monkeypatch) -> None:
+    monkeypatch.delattr(MemoryStore, "list_states")
+    with pytest.raises(TypeError, match="cannot be scanned without list_states and list_entries"):
+        await collect(scan_state(MemoryStore(), "default", Wallet, Wallet.balance))
 
 
 async def test_a_scan_upgrades_values_and_rejects_a_renamed_field() -> None:
