@@ -5,6 +5,8 @@ import atexit
 import concurrent.futures.thread  # registers its end at the exit before a host does, and so ends after the host
 import os
 import threading
+import time
+from collections import deque
 from collections.abc import AsyncIterator, Coroutine, Iterator
 from contextlib import suppress
 from types import TracebackType
@@ -14,6 +16,7 @@ from callboard.host.actor.base import Actor
 from callboard.host.actor.notebooks import is_notebook
 from callboard.host.client.client import Client
 from callboard.host.client.invoker import CLOSED
+from callboard.host.client.proxy import BatchReader
 from callboard.host.client.settings import CallSettings
 from callboard.host.common.errors import HostStoppedError, NotServedError, OutcomeUnknownError
 from callboard.host.common.invocation import CallOptions
@@ -27,6 +30,8 @@ HOSTING_PROCESS = "_CALLBOARD_HOSTING_PROCESS"
 """Environment variable that tells child processes the pid of a parent that runs a host in a thread."""
 RELOADED = ("WERKZEUG_RUN_MAIN", "RUN_MAIN")
 """Environment variables that the Flask and Django reloaders set in the serving process."""
+REPORT_S = 0.005
+"""A slow reader reports its progress through a batch of results this often, which renews the stream's timeout."""
 
 
 class ClientOwner(Protocol):
@@ -160,19 +165,23 @@ class SyncRouter:
             The method's results.
         """
 
-        async def take() -> list[Result]:
-            try:
-                return [await anext(results)]
-            except StopAsyncIteration:
-                return []
+        async def acknowledge(left: int) -> None:
+            reader.acknowledge(left)
 
         async def close() -> None:
             with suppress(RuntimeError):  # a `take` that was cancelled closes it already
                 await results.aclose()  # type: ignore[attr-defined]  # references return generators
 
+        reader = BatchReader(results)
         try:
-            while taken := self.run(take()):
-                yield taken[0]
+            while batch := deque(self.run(reader.take())):  # a switch of threads costs more than a result
+                reported_s = time.monotonic()
+                yield batch.popleft()
+                while batch:
+                    if (now_s := time.monotonic()) >= reported_s + REPORT_S:
+                        reported_s = now_s
+                        self.run(acknowledge(len(batch) - 1))
+                    yield batch.popleft()
         finally:  # must not block or lock: the garbage collector may run this in any thread, at any time
             if (loop := self._loop) is not None and not is_forked():
                 with suppress(RuntimeError):  # the loop was closed meanwhile

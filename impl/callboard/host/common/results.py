@@ -92,8 +92,7 @@ class Results(Sink):
     async def take(self) -> bytes | None:
         """Return the next result, or None at the end of the stream."""
         if self._reads:
-            self.mark_taken()
-            self.report()
+            self.acknowledge()
         self._reads = True
         while not self._unread:
             if self._ended:
@@ -101,3 +100,14 @@ class Results(Sink):
             self._wakeup.clear()
             await self._wakeup.wait()
         return self._unread.popleft()
+
+    def take_arrived(self) -> list[bytes]:
+        """Return the buffered results, after a `take`. The reader must `acknowledge` once for each of them."""
+        arrived = list(self._unread)
+        self._unread.clear()
+        return arrived
+
+    def acknowledge(self) -> None:
+        """Tell the turn that the reader has consumed one result and wants the next."""
+        self.mark_taken()
+        self.report()
