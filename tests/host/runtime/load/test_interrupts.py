@@ -111,6 +111,7 @@ def match() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.also_on_uvloop
 @pytest.mark.parametrize("block", [loop, receive, match, threading.Event().wait])
 async def test_signal_interrupts_endless_code(block: Callable[[], object]) -> None:
     with pytest.raises(TurnBlockedError):
@@ -186,6 +187,7 @@ async def test_only_the_actors_own_code_may_be_interrupted() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.also_on_uvloop
 async def test_real_host_interrupts_an_endless_method() -> None:
     class Worker(Actor):
         @method
