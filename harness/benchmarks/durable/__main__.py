@@ -2,8 +2,10 @@
 
 The row lock runs with asyncpg alone, and through SQLAlchemy's ORM (not on
 SQLite). `generated` is `counters` with an idempotent method. In `pipelined`,
-each call is idempotent and also adds an entry. Two workloads without state
-show the cost of a call itself.
+each call is idempotent and also adds an entry. A `purchase` is a keyed call to
+a new cart, which holds a seat of one hot event with a derived key, and settles
+by message. Its runs last until all messages have arrived. Two workloads without
+state show the cost of a call itself.
 Restate runs beside the local PostgreSQL, if you supply its server. The final
 counts of callboard and Restate must equal their acknowledged writes.
 
@@ -137,7 +139,7 @@ def read_cpu_s(pid: int) -> float:
 
 
 async def run_once(contender: Contender, workload: Workload, seconds: float, database: Database) -> Run:
-    """Run a workload for `seconds`, and until the last call has returned."""
+    """Run a workload for `seconds`, and until the last call has returned and the last message has arrived."""
     processes = contender.processes if isinstance(contender, ObjectRuntime) else database.processes
     latencies: list[float] = []
 
@@ -151,6 +153,8 @@ async def run_once(contender: Contender, workload: Workload, seconds: float, dat
     commits, before = await database.count_commits(), {name: read_cpu_s(pid) for name, pid in processes.items()}
     started, caller_s = time.perf_counter(), time.process_time()
     await asyncio.gather(*(call_repeatedly() for _ in range(workload.callers)))
+    if isinstance(contender, ObjectRuntime):
+        await contender.settle(workload)
     elapsed, calls = time.perf_counter() - started, len(latencies)
     cpu_s = {"caller": time.process_time() - caller_s}
     cpu_s |= {name: read_cpu_s(pid) - before[name] for name, pid in processes.items()}

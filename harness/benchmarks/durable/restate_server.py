@@ -13,6 +13,7 @@ from typing import override
 
 import aiohttp
 
+from harness.benchmarks.durable.actors import EVENT, Hall
 from harness.benchmarks.durable.workloads import ObjectRuntime, Workload
 from harness.cluster.processes import HOST, PortLease, Process, wait_until
 
@@ -33,6 +34,11 @@ class Restate(ObjectRuntime):
     @override
     async def read(self, workload: Workload, key: str) -> int:
         return await self._call(workload, key, "count", {})
+
+    @override
+    async def _read_hall(self) -> Hall:
+        async with self._session.post(f"{self._url}/event/{EVENT}/read") as reply:
+            return Hall(**await reply.json())
 
     async def _call(self, workload: Workload, key: str, handler: str, headers: dict[str, str]) -> int:
         url = f"{self._url}/{workload.table}/{workload.actor.__name__}-{key}/{handler}"
@@ -58,7 +64,8 @@ async def start_restate(stack: AsyncExitStack, binary: Path, directory: Path) ->
         "ADMIN__BIND_PORT": admin_port,
     }
     environment = {f"RESTATE_{name}": str(value) for name, value in settings.items()}
-    environment["SSL_CERT_DIR"] = ssl.get_default_verify_paths().openssl_capath  # it exits if it finds no CA
+    if certificates := ssl.get_default_verify_paths().capath:
+        environment["SSL_CERT_DIR"] = certificates  # it exits if it finds no CA
     server = Process("restate-server", [str(binary)], directory / "restate-server.log", environment)
     granian = (
         f"-m granian --interface asginl --http 2 --no-ws --loop uvloop --host {HOST} --port {worker_port} "

@@ -92,6 +92,22 @@ async def test_durable_benchmark_notices_a_wrong_count(name: str) -> None:
             await ours.verify(workload)
 
 
+@pytest.mark.slow
+async def test_purchases_are_counted_once_their_seats_are_sold() -> None:
+    from harness.benchmarks.durable.actors import EVENT, Event, Hall, TicketCart
+    from harness.benchmarks.durable.workloads import WORKLOADS, Actors, for_each
+
+    workload = WORKLOADS["purchase"]
+    async with ActorTestCluster([TicketCart, Event]) as cluster:
+        ours, event = Actors(cluster.client, {}), cluster.client.actor(Event, EVENT)
+        await for_each("abc", lambda key: ours.write(workload, key))
+        await ours.verify(workload)
+        assert await event.read() == Hall(held=3, sold=3)
+        await event.hold("a")  # as if a hold had been repeated
+        with pytest.raises(ProcessError, match=r"Hall\(held=4, sold=3\) after 3 purchases"):
+            await ours.settle(workload)
+
+
 def test_slot_benchmark_shows_deltas_smaller_than_full_tables() -> None:
     found = slots.measure((20,), (1, 3), slots.Clock(1), Progress(disable=True))
     changes = {(each.what, each.types, each.tables): each for each in found}
