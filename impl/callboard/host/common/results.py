@@ -51,9 +51,9 @@ class Sink(ABC):
             raise StatusError(Code.INTERNAL, f"the host sent more than {AHEAD_MAX} results before the reader took them")
         self.ahead += 1
 
-    def mark_taken(self) -> None:
-        """Record that the reader has consumed a result and wants the next."""
-        self.ahead = max(0, self.ahead - 1)  # the remote count is untrusted
+    def mark_taken(self, count: int = 1) -> None:
+        """Record that the reader has consumed this many results and wants the next."""
+        self.ahead = max(0, self.ahead - count)  # the remote count is untrusted
         self._read.set()
 
     async def _wait_for_reader(self) -> None:
@@ -66,8 +66,8 @@ class Results(Sink):
 
     def __init__(self, wait_ms: int) -> None:
         super().__init__(wait_ms)
-        self.report: Callable[[], None] = lambda: None
-        """Called when the reader has taken a result. `CallStream` reports it to the host if that is another process."""
+        self.report: Callable[[int], None] = lambda _: None
+        """Called with the number of results that the reader has taken. `CallStream` passes it on to a remote host."""
         self._unread: deque[bytes] = deque()
         self._wakeup = asyncio.Event()
         self._ended = False
@@ -92,7 +92,7 @@ class Results(Sink):
     async def take(self) -> bytes | None:
         """Return the next result, or None at the end of the stream."""
         if self._reads:
-            self.acknowledge()
+            self.acknowledge(1)
         self._reads = True
         while not self._unread:
             if self._ended:
@@ -102,12 +102,12 @@ class Results(Sink):
         return self._unread.popleft()
 
     def take_arrived(self) -> list[bytes]:
-        """Return the buffered results, after a `take`. The reader must `acknowledge` once for each of them."""
+        """Return the buffered results, after a `take`. The reader must `acknowledge` them itself."""
         arrived = list(self._unread)
         self._unread.clear()
         return arrived
 
-    def acknowledge(self) -> None:
-        """Tell the turn that the reader has consumed one result and wants the next."""
-        self.mark_taken()
-        self.report()
+    def acknowledge(self, count: int) -> None:
+        """Tell the turn that the reader has consumed this many results and wants the next."""
+        self.mark_taken(count)
+        self.report(count)
