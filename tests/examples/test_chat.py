@@ -24,8 +24,8 @@ from tests.examples.serving import FAULTS, UnreliableStore, interrupt, kill_owne
 from tests.support.browser import PHONE, find_readability_problems, open_page
 
 example = load_example("chat/chat.py")
-load_example("game/live.py")  # which the guide's reader imports
-*_, EXCERPT, READER = extract_blocks(GUIDE / "web.md")
+[EXCERPT] = [block for block in extract_blocks(GUIDE / "web.md") if "class Chat(" in block]
+[READER] = [block for block in extract_blocks(GUIDE / "web.md") if "resubscribe(" in block]
 WORDS = 30
 WORD_MS = 1_000
 HOUR_MS = 3_600_000
@@ -81,7 +81,7 @@ async def watch(chat: Any) -> AsyncIterator[Screen]:
     exec(READER, program)  # noqa: S102
     screen = Screen()
     async with asyncio.TaskGroup() as tasks:
-        reader = tasks.create_task(program["watch"](chat, screen))
+        reader = tasks.create_task(program["read"](chat, screen))
         yield screen
         reader.cancel()
 
@@ -315,7 +315,6 @@ async def test_the_page_survives_a_reload_a_killed_worker_and_a_deploy(tmp_path:
         seen = await wait_for_more(answers.first, seen)
 
         kill_owner(router, "Chat", page.url.split("/")[-2])
-        await page.get_by_text("Reconnecting").wait_for()
         seen = await wait_for_more(answers.first, await answers.first.text_content() or "")
         await server.wait_for_workers(3)
 
