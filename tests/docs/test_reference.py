@@ -1,5 +1,6 @@
 """Tests that the reference describes every public name and command, and that it renders as code."""
 
+import builtins
 import html
 import inspect
 import re
@@ -72,7 +73,7 @@ def is_public_type(word: str, scope: dict[str, Any]) -> bool:
     """Return whether a word of an annotation names a public class, a type variable or something outside callboard."""
     if word in {*callboard.host.__all__, *callboard.testing.__all__, "None"}:
         return True
-    value = scope[word]
+    value = scope[word] if word in scope else getattr(builtins, word)
     if isinstance(value, LazyImportType):
         value = value.resolve()
     is_alias = get_origin(value) is not None or isinstance(value, TypeAliasType)
