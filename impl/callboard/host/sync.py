@@ -122,6 +122,10 @@ class SyncRouter:
         """Return an actor reference for use with `run` and `stream`. See `Client.actor` for the arguments."""
         return self._inner.client.actor(actor_class, actor_id, **options)
 
+    def watch[A: Actor](self, actor_class: type[A], actor_id: str) -> A:
+        """Return a reference for use with `stream`, whose subscriptions all threads share. See `Client.watch`."""
+        return self._inner.client.watch(actor_class, actor_id)
+
     def run[Result](self, call: Coroutine[Any, Any, Result]) -> Result:
         """Make a call and block until it completes.
 
