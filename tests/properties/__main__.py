@@ -1,15 +1,16 @@
-"""Run the Hypothesis state machines and random walks, and print what they exercised, or a shrunk counterexample.
+"""Run the Hypothesis state machines and random walks, and print a verdict on each guarantee.
 
+Before it comes what they exercised, or a shrunk counterexample.
 The exit code is 1 if a property is violated. With --bug, it is 1 if the bug is not found.
 """
 
-import itertools
 import os
 import random
 import sys
 import textwrap
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Sequence
+from contextlib import closing
 
 import click
 
@@ -17,7 +18,9 @@ from callboard.cli.types import DurationMs
 from harness.seeded_bugs import BUGS
 from tests.properties.cluster.shrink import replay
 from tests.properties.reference.machines import find_machine, find_walk
-from tests.properties.search import MACHINES, NAMES, plan_searches, search
+from tests.properties.search import MACHINES, NAMES, ON_ANY_STORE, STORES, Batch, Task, plan_batches, search
+from tests.properties.store_walks import STORE_WALKS
+from tests.properties.verdict import format_verdict
 from tests.seeded_bugs.claims import collect_claims
 
 BUG_SEARCH_MS = 300_000
@@ -46,27 +49,42 @@ def _choose_machine(bug: str) -> str:
     for name, machine in MACHINES.items():
         if machine is find_machine(BUGS[bug]):
             return name
-    if walk := {"engine": "raft-steps", "etcd": "etcd", "together": "together"}.get(BUGS[bug].part):
-        return walk
-    # For each other machine, the test file or its parameter is named after it.
     tests = collect_claims("tests/properties").get(bug, ())
-    claiming = (name for name in MACHINES for test in tests if f"/test_{name}" in test or f"[{name}]" in test)
-    return next(claiming, BUGS[bug].part if find_walk(BUGS[bug]) else "cluster")
+    # For most searches, a test's file or its parameter is named after it.
+    for name in NAMES:
+        if any(f"/test_{name}" in test or f"[{name}]" in test or f"-{name}]" in test for test in tests):
+            return name
+    if walk := {"engine": "raft-steps", "entries": "turns"}.get(BUGS[bug].part):
+        return walk
+    if any("/races/" in test for test in tests):
+        return "races"
+    is_in_scope = BUGS[bug].part in {"etcd", "together", *STORE_WALKS} or find_walk(BUGS[bug])
+    return BUGS[bug].part if is_in_scope else "cluster"
+
+
+def _report_failure(task: Task, batch: Batch, examples: int, cpu_s: float) -> None:
+    click.echo("\n".join(["", *batch.steps, *batch.final_steps, "", batch.failure, ""]))
+    shrunk = f"; shrunk in {batch.shrink_s:.0f}" if task.name in MACHINES else ""
+    click.echo(f"Found in {examples} examples and {cpu_s:.0f} CPU seconds{shrunk}.")
+    options = f" BUG={task.bug}" * bool(task.bug) + f" DB={task.store}" * (task.store != "memory")
+    click.echo(f"Repeat: make properties ONLY={task.name} SEED={task.seed}{options}")
+    if task.bug and task.name == "cluster" and (violation := replay(batch.steps[1:-1])):  # only workers have the bug
+        raise click.ClickException(f"these steps also fail without the seeded bug:\n{violation}")
 
 
 @click.command(help=__doc__)
-@click.argument("names", nargs=-1, type=click.Choice(["list", *NAMES]), metavar="[list|MACHINE]...")
+@click.argument("names", nargs=-1, type=click.Choice(["list", *NAMES]), metavar="[list|SEARCH]...")
 @click.option(
     "--time",
     "time_ms",
     type=DurationMs(),
-    help="Keep searching for this long.  [default: up to 1m for the handoff, each engine and `together`, and one "
-    "batch of each other search; 5m with --bug]",
+    help="Keep searching for this long.  [default: up to a minute of CPU time for each search; 5m with --bug]",
 )
 @click.option("--bug", metavar="NAME", help="Inject this seeded bug.")
+@click.option("--db", type=click.Choice(STORES), help=f"The store, for: {', '.join(ON_ANY_STORE)}.  [default: memory]")
 @click.option("--seed", type=int, default=lambda: random.randrange(10**6), help="The first seed.  [default: random]")
 @click.option("--jobs", type=click.IntRange(1), default=os.cpu_count(), help="Processes.  [default: one per core]")
-def main(*, names: Sequence[str], time_ms: int | None, bug: str | None, seed: int, jobs: int) -> None:
+def main(*, names: Sequence[str], time_ms: int | None, bug: str | None, db: str | None, seed: int, jobs: int) -> None:
     """Stop at the first counterexample."""
     if "list" in names:
         click.echo("\n".join(NAMES))
@@ -75,29 +93,29 @@ def main(*, names: Sequence[str], time_ms: int | None, bug: str | None, seed: in
         chosen = _choose_machine(bug)
         names, time_ms = names or [chosen], time_ms or BUG_SEARCH_MS
         click.echo(textwrap.fill(f"Seeded bug: {BUGS[bug].what}.", WIDTH))
-    totals, cpu_s = {name: Counter[str]() for name in names or NAMES}, 0.0
-    reached = Counter[str]()
+    if db and (others := [name for name in names if name not in ON_ANY_STORE]):
+        text = f"{', '.join(others)} cannot use another store. These searches can: {', '.join(ON_ANY_STORE)}"
+        raise click.BadParameter(text, param_hint="--db")
+    totals = {name: Counter[str]() for name in names or (ON_ANY_STORE if db else NAMES)}
+    reached, examples, cpu_s = Counter[str](), Counter[str](), defaultdict[str, float](float)
     click.echo(f"Searching: {', '.join(totals)}")
-    searches = (search(group, seed, group_ms, jobs, bug) for group, group_ms in plan_searches(list(totals), time_ms))
-    for name, batch_seed, batch in itertools.chain.from_iterable(searches):
-        totals[name].update(batch.counts)
-        reached.update(batch.reached)
-        cpu_s += batch.search_s
-        examples = totals[name]["examples"]
-        if batch.failure:
-            click.echo("\n".join(["", *batch.steps, *batch.final_steps, "", batch.failure, ""]))
-            shrunk = f"; shrunk in {batch.shrink_s:.0f}" if name in MACHINES else ""
-            click.echo(f"Found in {examples} examples and {cpu_s:.0f} CPU seconds{shrunk}.")
-            click.echo(f"Repeat: make properties ONLY={name} SEED={batch_seed}" + f" BUG={bug}" * bool(bug))
-            if bug and name == "cluster" and (violation := replay(batch.steps[1:-1])):  # only workers have the bug
-                raise click.ClickException(f"these steps also fail without the seeded bug:\n{violation}")
-            sys.exit(0 if bug else 1)
-        click.echo(f"seed {batch_seed}: {name} passed {examples} examples so far")
-    click.echo(f"\nNo property was violated in {cpu_s:.0f} CPU seconds. Exercised:")
+    with closing(search(plan_batches(list(totals), seed, time_ms, cpu_s), jobs, bug, db or "memory")) as batches:
+        for task, batch in batches:
+            totals[task.name].update(batch.counts)
+            reached.update(batch.reached)
+            cpu_s[task.name] += batch.search_s
+            examples[task.name] += batch.counts["examples"]
+            if batch.failure:
+                _report_failure(task, batch, examples[task.name], sum(cpu_s.values()))
+                click.echo(f"\n{format_verdict(examples, (task.name, batch.failure.partition(':')[0]))}")
+                sys.exit(0 if bug else 1)
+            click.echo(f"seed {task.seed}: {task.name} passed {examples[task.name]} examples so far")
+    click.echo(f"\nNo property was violated in {sum(cpu_s.values()):.0f} CPU seconds. Exercised:")
     for name, counts in totals.items():
         click.echo(_format_counts(name, counts))
     if reached:
-        click.echo(f"\n{format_situations(reached, totals['cluster']['examples'])}")
+        click.echo(f"\n{format_situations(reached, examples['cluster'])}")
+    click.echo(f"\n{format_verdict(examples)}")
     if bug:
         raise click.ClickException(f"{bug} was not found. Search longer, or try: python -m tests.seeded_bugs {bug}")
 

@@ -1,10 +1,22 @@
 """Tests what `make properties` reports about a search."""
 
+import re
+from itertools import islice
+
+import pytest
+from click.testing import CliRunner
 from hypothesis import assume, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, rule
 
-from tests.properties.search import NAMES, plan_searches, run_batch
+from harness.checkers.violation import PropertyViolation
+from harness.cluster.processes import REPOSITORY
+from tests.properties.__main__ import main
+from tests.properties.races.walk import MACHINES as RACES
+from tests.properties.races.walk import walk_races
+from tests.properties.search import NAMES, plan_batches, run_batch
+from tests.properties.verdict import GUARANTEES, format_verdict, get_default_rule
+from tests.support.violations import name_violation
 
 
 def test_counting_continues_after_a_failed_assumption() -> None:
@@ -19,12 +31,57 @@ def test_counting_continues_after_a_failed_assumption() -> None:
     assert batch.counts["examples"] >= 10
 
 
-def test_handoff_walk_runs_first_and_for_a_minute_unless_a_time_is_given() -> None:
-    assert plan_searches(["cluster", "handoff"], None) == [(["handoff"], 60_000), (["cluster"], 0)]
-    assert plan_searches(["handoff"], None) == [(["handoff"], 60_000)]
-    assert plan_searches(["cluster"], None) == [(["cluster"], 0)]
-    assert plan_searches(["cluster", "handoff"], 5000) == [(["cluster", "handoff"], 5000)]
+def test_handoff_walk_runs_first_and_for_a_minute_of_cpu_time() -> None:
+    cpu_s, planned = {"handoff": 0.0}, []
+    for name, seed in plan_batches(["cluster", "handoff"], 7, None, cpu_s):
+        planned.append((name, seed))
+        cpu_s["handoff"] += 25
+    assert planned == [("handoff", 7), ("handoff", 8), ("handoff", 9), ("cluster", 7)]
 
 
-def test_both_engines_are_searched_by_default() -> None:
-    assert [names for names, _ in plan_searches(NAMES, None)[1:4]] == [["raft"], ["raft-steps"], ["etcd"]]
+def test_searches_take_turns_until_the_given_time_is_up() -> None:
+    assert list(plan_batches(["cluster", "races"], 7, 0, {})) == [("cluster", 7), ("races", 7)]
+    assert list(islice(plan_batches(["cluster", "races"], 7, 10**9, {}), 2, 4)) == [("cluster", 8), ("races", 8)]
+
+
+def test_verdict_has_a_line_for_each_guarantee_of_the_guide() -> None:
+    *titles, _limits = re.findall(r"^## (.*)", (REPOSITORY / "spec/guide/guarantees.md").read_text(), re.MULTILINE)
+    assert [each.title for each in GUARANTEES] == titles
+    assert {name for each in GUARANTEES for name in each.searches} == set(NAMES)
+
+
+def test_verdict_blames_the_guarantee_of_the_rule_and_says_what_was_not_searched() -> None:
+    lines = [" ".join(each.split()) for each in format_verdict({"turns": 9}, ("turns", "CallsApplyOnce")).splitlines()]
+    assert "Idempotent calls take effect once VIOLATED: CallsApplyOnce, found by turns" in lines
+    assert "One owner not searched" in lines
+    assert any(each.startswith("Turns are atomic held in 9 examples") for each in lines)
+
+
+@pytest.mark.parametrize(
+    ("error", "named"),
+    [(AssertionError(), "TableAgreement"), (KeyError(), "NoUnexpectedErrors"), (PropertyViolation("Own", ""), "Own")],
+)
+def test_every_failure_names_a_rule(error: Exception, named: str) -> None:
+    assert name_violation(error, get_default_rule("watches")).name == named
+
+
+def test_store_is_refused_for_a_search_that_has_its_own() -> None:
+    result = CliRunner().invoke(main, ["raft", "--db", "sqlite"])
+    assert result.exit_code == 2
+    assert "raft cannot use another store" in result.output
+
+
+@pytest.mark.slow
+def test_command_ends_with_the_verdict_on_a_seeded_bug() -> None:
+    options = ["--bug", "receipts_are_not_looked_up", "--db", "sqlite", "--seed", "0", "--jobs", "1"]
+    result = CliRunner().invoke(main, ["receipts", *options])
+    assert result.exit_code == 0, result.output
+    assert "DB=sqlite" in result.output
+    assert re.search(r"Idempotent calls take effect once +VIOLATED: \w+, found by receipts", result.output)
+
+
+@pytest.mark.slow
+def test_races_search_plays_every_machine() -> None:
+    played = {name for seed in range(len(RACES)) for name in walk_races(seed)}
+    tests = "".join(path.read_text() for path in (REPOSITORY / "tests/properties/races").glob("test_*.py"))
+    assert played == set(re.findall(r"make_race_test\((\w+)", tests))

@@ -26,9 +26,11 @@ from structlog.testing import capture_logs
 from callboard.system import System
 from callboard.testing.network import Network
 from callboard.testing.virtual_time import advance, get_virtual_loop, run, settle
+from harness.checkers.violation import PropertyViolation
 from tests.support.leaks import wait_until_released
 from tests.support.races.held import Event, Gate, HeldTransport
 from tests.support.races.resources import track_resources
+from tests.support.violations import name_violation
 
 STEPS = 40
 SCRIPT_BYTES = 2 + 3 * STEPS
@@ -54,6 +56,8 @@ FAKES = ("callboard.testing", "callboard.transport", "tests")
 class Machine:
     """The code under test, its environment and its invariants. Subclasses override the first six methods."""
 
+    rule: ClassVar[str]
+    """The property of spec/README.md that the machine's own assertions check."""
     held: ClassVar[tuple[str, ...]] = ()
     """The kinds of accesses that scripts hold."""
     pauses_ms: ClassVar[tuple[int, ...]] = ()
@@ -109,7 +113,10 @@ class Machine:
 
     async def check_released(self) -> None:
         """Require that no permit, lock or queue entry stays held."""
-        await wait_until_released(self._list_held)
+        try:
+            await wait_until_released(self._list_held)
+        except AssertionError as error:
+            raise PropertyViolation("NothingLeft", str(error)) from None
 
     async def check_reuse(self) -> None:
         """Let the pending timers fire, then require that the code still works.
@@ -152,11 +159,10 @@ class Machine:
         await self.end()
         await settle()
         self._raise_failures()
-        assert asyncio.all_tasks() == {asyncio.current_task()}, (
-            f"tasks leaked: {asyncio.all_tasks() - {asyncio.current_task()}}"
-        )
-        left = [name for _, name in self._timers() if name.rpartition(".")[2] not in self.lingering]
-        assert not left, f"timers leaked: {left}"
+        if tasks := asyncio.all_tasks() - {asyncio.current_task()}:
+            raise PropertyViolation("NothingLeft", f"tasks leaked: {tasks}")
+        if left := [name for _, name in self._timers() if name.rpartition(".")[2] not in self.lingering]:
+            raise PropertyViolation("NothingLeft", f"timers leaked: {left}")
 
     async def _step(self, profile: int, kind: int, target: int, gap: int) -> None:
         due_s, self._almost_due_s = self._almost_due_s, None
@@ -260,11 +266,12 @@ def _no_exception_logged() -> Iterator[None]:
     # The scripts make turns fail on purpose, and each machine checks their outcomes.
     internal = [each for each in records if not each.getMessage().startswith("an actor raised an exception")]
     logged = [*(each for each in internal if each.exc_info), *(each for each in lines if "exc_info" in each)]
-    assert not logged, f"an exception was logged: {logged}"
+    if logged:
+        raise PropertyViolation("NoUnexpectedErrors", f"an exception was logged: {logged}")
 
 
 def play(machine: type[Machine], script: bytes) -> None:
-    """Play one script on a new machine. A failure has the steps as a note."""
+    """Play one script on a new machine. Raises PropertyViolation, with the steps as a note."""
     steps: list[str] = []
 
     async def main() -> None:
@@ -273,9 +280,21 @@ def play(machine: type[Machine], script: bytes) -> None:
     try:
         with _no_exception_logged():
             run(main())
-    except Exception as failure:
-        failure.add_note("\n".join(steps))
-        raise
+    except Exception as failure:  # noqa: BLE001 - any exception is a counterexample
+        violation = name_violation(failure, machine.rule)
+        violation.add_note("\n".join([f"The steps of {machine.__name__}:", *steps]))
+        raise violation from None
+
+
+def shrink_script(machine: type[Machine], script: bytes, violation: PropertyViolation) -> PropertyViolation:
+    """Skip each step without which the script breaks the same rule, and return the violation of what is left."""
+    for place in reversed(range(2, len(script), 3)):
+        try:
+            play(machine, simpler := script[:place] + b"\0" + script[place + 1 :])
+        except PropertyViolation as found:
+            if found.name == violation.name:
+                script, violation = simpler, found
+    return violation
 
 
 def fixed_scripts(count: int) -> list[bytes]:
