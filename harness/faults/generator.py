@@ -9,6 +9,7 @@ from attrs import evolve
 from callboard.core.state.versions import Policy
 from harness.faults.nemesis import NEMESES
 from harness.faults.schedules import ENGINES, FaultSpec, Schedule
+from harness.workloads.catalog import NAMES
 
 DURATION_S = 40.0
 """No generated fault begins later, and no generated run is shorter."""
@@ -34,9 +35,7 @@ def draw(seed: int) -> Schedule:
     schedule = Schedule(
         name, seed, DURATION_S, (), engine=engine, replicas=replicas, hosts=hosts, policy=policy, store=store
     )
-    schedule = evolve(
-        schedule, has_transfers=policy is Policy.EXCLUSIVE, has_idempotent_calls=policy is not Policy.BARRIER
-    )
+    schedule = evolve(schedule, workloads=NAMES)
     first = _draw_failover(schedule)
     lanes = {lane for each in NEMESES.values() for lane in each.generate if lane != "etcd" or engine == "etcd"}
     later = (each for lane in sorted(lanes) for each in _draw_lane(schedule, lane, first.duration_s + SLACK_S))

@@ -38,7 +38,7 @@ TRACEBACK = re.compile(r"( *)(Traceback \(most recent call last\):)\n(?:\1[ +|].
 CONFLICT = re.compile(r"(?m)^.*an actor raised an exception: .*\nTraceback .*\.VersionConflictError: .* has version .*")
 """How a host logs a turn whose write lost against that of a duplicate activation."""
 SNAPSHOT = re.compile(r"installed the leader's snapshot of entry (\d+)")
-REQUESTED = re.compile(r"(?m)^.*an actor raised an exception: .*\nTraceback .*\b(RolledBackError: |PlannedError$).*")
+REQUESTED = re.compile(r"(?m)^.*an actor raised an exception: .*\nTraceback .*\bPlannedError(: \d+)?$")
 REPEATED = re.compile(r"(?m)^.*an actor raised an exception: .*\nTraceback .* could not delete its message, .*")
 """How a host logs the run of a message that a late commit had already applied."""
 APPLICATION_ERROR = re.compile(

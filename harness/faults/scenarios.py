@@ -18,6 +18,7 @@ from callboard.core.state.versions import Policy
 from harness.faults.schedules import ENGINES, FaultSpec, Schedule
 from harness.faults.verdicts import HEADLINE
 from harness.faults.web_servers import SERVERS
+from harness.workloads.catalog import NAMES
 
 
 def on(lane: str, kind: str, target: str, at_s: float, duration_s: float, **parameters: int | str) -> FaultSpec:
@@ -56,6 +57,7 @@ DEFAULT = Schedule(
     "Leaders and hosts are frozen, killed and cut off, alone and together",
     require=(*HEADLINE, "failover"),
     has_short_log=True,
+    workloads=NAMES,
 )
 SCENARIOS = (
     Schedule(
@@ -230,7 +232,23 @@ SCENARIOS = (
         ),
         "Commits and replies are lost, and hosts and callers crash: each call takes effect once, as its answer says",
         store="postgres",
-        has_idempotent_calls=True,
+        workloads=("tickets", "idempotent_calls"),
+    ),
+    Schedule(
+        "store-cut-under-messages",
+        36,
+        38,
+        (
+            on("network", "store_outage", "all", 0.5, 4, mode="black_hole"),
+            on("hosts", "restart", "h3", 7, 1),
+            on("network", "store_outage", "all", 13, 3, mode="lost_replies"),
+            on("hosts", "kill", "h1", 20, 4),
+            on("network", "store_outage", "h2", 30, 5, mode="late_writes"),
+        ),
+        "Toxiproxy cuts the connections to PostgreSQL, and hosts move and crash, while messages and idempotent calls "
+        "are under way: each takes effect once",
+        store="postgres",
+        workloads=NAMES,
     ),
     Schedule(
         "postgres-outages",
@@ -252,6 +270,7 @@ SCENARIOS = (
         "A planned switchover leaves the former primary running: hosts follow within 15 s, and no write is lost",
         times=HandoffSettings(),
         store="postgres",
+        workloads=("idempotent_calls",),
     ),
     *(
         Schedule(
@@ -411,28 +430,29 @@ CONTROLS = (
     control("keys_move_before_functions_return", ("single_key_owner",), 4, on("hosts", "restart", "h1", 0.5, 1)),
     control("only_the_first_grant_starts_keys", ("keys_run",), 9, on("hosts", "kill", "h1,h2", 0.5, 8)),
     *(
-        evolve(control(bug, ("transfers",), 3), has_transfers=True, store="postgres", finding=finding)
+        evolve(control(bug, ("transfers",), 3), workloads=("transfers",), store="postgres", finding=finding)
         for bug, finding in (
             ("messages_of_a_turn_are_reversed", "received"),
             ("messages_cannot_send_messages", "add up"),
         )
     ),
     *(
-        evolve(control(bug, ("idempotent_calls",), 8), has_idempotent_calls=True, store="postgres", finding=finding)
+        evolve(
+            control(bug, ("idempotent_calls",), 8), workloads=("idempotent_calls",), store="postgres", finding=finding
+        )
         for bug, finding in (
             ("receipts_are_not_looked_up", "is doubled"),
             ("exceptions_leave_no_receipt", "was declined"),
             ("receipts_are_swept_early", "is doubled"),
         )
     ),
+    evolve(control("periods_count_from_the_delivery", ("reminders",), 5), workloads=("reminders",), finding="drifted"),
     control("saves_are_dropped", ("saves",), 2),
     *(
         evolve(
-            control(
-                f"{kind}_reply_before_commit", ("acknowledged_once",), 6, on("network", "store_outage", "all", 1, 4)
-            ),
+            control(f"{kind}_reply_before_commit", ("tickets",), 6, on("network", "store_outage", "all", 1, 4)),
             store="postgres",
-            finding="of tally/",
+            finding="Turnstile/",
         )
         for kind in ("batches", "turns")
     ),

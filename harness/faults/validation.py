@@ -13,6 +13,7 @@ from harness.faults.nemesis import NEMESES
 from harness.faults.schedules import ENGINES, STORES, FaultSpec, Schedule, Value, serve_flags
 from harness.faults.verdicts import list_checkers
 from harness.faults.web_servers import SERVERS
+from harness.workloads.catalog import NAMES
 
 
 def check(schedule: Schedule) -> None:
@@ -48,18 +49,15 @@ def _check_cluster(schedule: Schedule) -> None:
     if schedule.policy is Policy.BARRIER and (schedule.web_server or schedule.store != "sqlite"):
         given = f"web_server {schedule.web_server!r}" if schedule.web_server else f"store {schedule.store!r}"
         raise ValueError(f"{given} does not apply to policy barrier, whose sidecars run no actors")
-    if schedule.has_transfers and schedule.policy is not Policy.EXCLUSIVE:
-        raise ValueError(f"has_transfers is true, but policy {schedule.policy} has no messages")
-    if schedule.has_idempotent_calls and schedule.policy is Policy.BARRIER:
-        raise ValueError("has_idempotent_calls is true, but the sidecars of policy barrier run no actors")
+    for name in schedule.workloads:
+        _check_choice("workloads", name, NAMES)
     if schedule.application:
-        if any(schedule.workloads.values()) or not accepts_application(schedule):
-            excluded = ", ".join([*schedule.workloads, "web_server"])
-            raise ValueError(f"application needs policy exclusive, and excludes {excluded} and bug")
+        if schedule.workloads or not accepts_application(schedule):
+            raise ValueError("application needs policy exclusive and empty workloads, and excludes web_server and bug")
         check_loads(schedule.application)
     for field in ("expect", "require"):
         for name in getattr(schedule, field):
-            _check_choice(field, name, list_checkers(schedule.policy, **schedule.workloads))
+            _check_choice(field, name, list_checkers(schedule.policy, schedule.workloads))
     if schedule.finding and not schedule.expect:
         raise ValueError(f"finding {schedule.finding!r} needs a checker in expect")
 

@@ -3,7 +3,7 @@
 import asyncio
 import gc
 import time
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from itertools import islice
 from typing import Any
@@ -15,20 +15,16 @@ from callboard.core.state.versions import Policy
 from callboard.host.runtime.reminders.steady_clock import CLOCK_CHECK_MS, JUMP_DELAY_MS
 from callboard.host.stores.base import is_message
 from callboard.testing.shared_log import SharedLog
-from harness.checkers.appends import count_calls, list_violations
 from harness.checkers.history import Outcome, Phase
-from harness.checkers.transfers import check_transfers, list_entry_problems
-from harness.checkers.verdict import Verdict
 from harness.checkers.violation import PropertyViolation
-from harness.cluster.transfers import read_final_books, transfer_while
 from harness.simulation.checkers.convergence import settle
-from harness.simulation.checkers.history import run_checkers
+from harness.simulation.checkers.history import UNDECIDED, find_violations
 from harness.simulation.checkers.leaks import check_nothing_left
 from harness.simulation.checkers.quiet import check_no_retries
 from harness.simulation.environment.hosts import HostProcess
 from harness.simulation.environment.logs import capture_logs
 from harness.simulation.environment.perturbations import PerturbedLoop
-from harness.simulation.environment.world import CALLS, REMINDERS, World
+from harness.simulation.environment.world import CALLS, REMINDERS
 from harness.simulation.faults.disk import DiskFaults
 from harness.simulation.faults.injector import Faults
 from harness.simulation.monitors.log import LogChecker
@@ -39,6 +35,8 @@ from harness.simulation.workloads.callers import PLANNED_ERRORS, Caller
 from harness.simulation.workloads.operators import Operator
 from harness.simulation.workloads.owned_keys import check_keys_run
 from harness.simulation.workloads.standard import StandardWorld
+from harness.workloads.catalog import select_workloads
+from harness.workloads.reminders import CLOCK_SET
 
 START_S = 2.0
 """Warm-up time before the fault phase."""
@@ -70,9 +68,8 @@ class Result:
     undecided: bool = False
     """Whether a search for a linearization gave up, so that the run may hide a violation."""
     settled_ms: int = 0
-    messages: int = 0
-    """Number of durable messages."""
-    idempotent_calls: dict[str, int] = field(factory=dict)
+    workloads: dict[str, int] = field(factory=dict)
+    """The counts of all workloads."""
     owner_changes: int = 0
     """Number of slot moves."""
     leader_changes: int = 0
@@ -109,15 +106,14 @@ def disable_gc() -> Iterator[None]:
 class Run:
     """One run of a plan under all checkers. `say` receives every event as a line of text."""
 
-    world_type: type[World] = StandardWorld
+    world_type: type[StandardWorld] = StandardWorld
 
     def __init__(self, plan: Plan, say: Printer | None) -> None:
         self.plan = plan
         self.say = say
-        self.world: World
+        self.world: StandardWorld
         self.faults: Faults
         self.settled_ms = 0
-        self.messages = 0
         self.undecided = False
 
     def on_log(self, process: str, level: str, line: str) -> None:
@@ -169,8 +165,8 @@ class Run:
         world = self.world
         world.start()
         await asyncio.sleep(START_S)
-        if self.plan.has_transfers:
-            self._start_transfers()
+        if any(fault.kind == "set_clock" for fault in self.plan.faults):
+            world.recorder.note(CLOCK_SET)
         world.recorder.phase = Phase.DURING
         self.faults.schedule()
         if self.plan.quiet:
@@ -185,10 +181,9 @@ class Run:
         there = {} if self.plan.quiet else await self._join_more_hosts()
         await self._read_all()
         await self._deliver_reminders()
-        if self.plan.has_transfers:
-            await self._check_transfers()
-        if self.plan.has_idempotent_calls:
-            await self._check_appends()
+        for workload in world.workloads:
+            router = world.routers[0]
+            await router.start(workload.for_caller(router.router.client, world.random("finish")).finish())
         await check_nothing_left(world)
         gc.collect()  # asyncio reports unretrieved exceptions of tasks in reference cycles only when they are collected
         for host, incarnation in there.items():
@@ -196,35 +191,6 @@ class Run:
                 text = f"{host.name} lost incarnation {incarnation} after recovery, without any fault"
                 raise PropertyViolation("Convergence", text)
         await self._end()
-
-    def _start_transfers(self) -> None:
-        """Let each router make payments until the faults have ended."""
-        world = self.world
-        until_s = world.loop.time() + self.plan.duration_ms / 1000
-        for router in world.routers:
-            random = world.random(f"transfers {router.name}")
-            router.start(
-                transfer_while(lambda: world.loop.time() < until_s, router.router.client, random, world.recorder.note)
-            )
-
-    async def _check_transfers(self) -> None:
-        router = self.world.routers[0]
-        reading = read_final_books(router.router.client, CALLS.timeout_ms / 1000, self.world.recorder.note)
-        books = await _run_in(router, reading)
-        self.world.recorder.note("books", books=books)
-        history = self.world.recorder.history()
-        if problems := list_entry_problems(history):
-            raise PropertyViolation("EntriesFollowState", problems[0])
-        result = check_transfers(history)
-        self.messages = result.stats["messages"]
-        if result.verdict is Verdict.INVALID:
-            raise PropertyViolation("MessagesApplyOnce", "\n".join(result.explanation))
-
-    async def _check_appends(self) -> None:
-        world, router = self.world, self.world.routers[0]
-        await _run_in(router, world.appends.finish(router.router.client, world.store, self.plan.namespace))
-        if violations := list_violations(world.recorder.history()):
-            raise violations[0]
 
     async def _read_all(self) -> None:
         """Stop the workload, then read every list and mark. Each list read must succeed on the first try."""
@@ -234,7 +200,7 @@ class Run:
         router, recorder = self.world.routers[0], self.world.recorder
         reader = Caller(self.world, router.router.client, self.world.random("reader"), patient=True)
         for number in range(self.plan.actors):
-            outcome, value = await _run_in(router, reader.read(str(number)))
+            outcome, value = await router.start(reader.read(str(number)))
             if outcome is not Outcome.OK:
                 raise PropertyViolation("EventuallyServed", f"list {number} cannot be read after everything settled")
             if self.plan.policy is Policy.EVENTUAL:
@@ -261,7 +227,6 @@ class Run:
                 text = f"{due[0].name} of {due[0].key} was due at {due[0].due_at_ms}, and is over {bound_ms} ms late"
                 raise PropertyViolation("MessagesArrive" if is_message(due[0].name) else "RemindersFire", text)
             await asyncio.sleep(0.1)
-        world.recorder.note("reminders_left", names=[each.name for each in world.store.reminders()])
 
     async def _join_more_hosts(self) -> dict[HostProcess, int]:
         """Add two hosts under load. Only a table change exposes a leader that has lost track of a host's table.
@@ -308,11 +273,9 @@ class Run:
             self.world.sidecars.check()
         except PropertyViolation as violation:
             return violation
-        verdicts = list(run_checkers(self.world.recorder.history(), self.plan))
-        self.undecided = any("undecided" in it.stats for _, it in verdicts)
-        found = [
-            PropertyViolation(name, "\n".join(it.explanation)) for name, it in verdicts if it.verdict is Verdict.INVALID
-        ]
+        results = list(find_violations(self.world.recorder.history(), self.plan))
+        found = [each for each in results if each.name != UNDECIDED]
+        self.undecided = len(found) < len(results)
         found += islice(self._check_against_store_and_log(), 1)
         others = "".join(f"\nalso {each.name}: {each.text}" for each in found[1:])
         return PropertyViolation(found[0].name, found[0].text + others) if found else None
@@ -320,15 +283,6 @@ class Run:
     def _check_against_store_and_log(self) -> Iterator[PropertyViolation]:
         """Yield a violation for each response that contradicts the store or the log."""
         world = self.world
-        for actor in world.store.not_rolled_back:
-            yield PropertyViolation("TurnsAreAtomic", f"{actor} kept the changes of a turn that raised")
-        for ticket, key in world.store.seen_too_soon:
-            yield PropertyViolation("SeenIsStored", f"a caller got ticket {ticket} of {key} before it was stored")
-        for ticket, key in world.store.seen.items():
-            if not world.store.has(key, ticket):
-                yield PropertyViolation(
-                    "SeenIsStored", f"ticket {ticket} of {key} was returned, but is lost at the end"
-                )
         for key in world.store.conflicts:
             yield PropertyViolation("NoUnexpectedErrors", f"{key} has a version conflict with itself")
         for request_id in world.unchanged:
@@ -370,14 +324,13 @@ class Run:
             rare={goal.value: count for goal, count in sorted([*self.world.rare.items(), *seen.items()])},
             undecided=self.undecided,
             settled_ms=self.settled_ms,
-            messages=self.messages,
-            idempotent_calls=count_calls(history),
+            workloads={
+                f"{kind.name}: {name}": count
+                for kind in select_workloads(self.plan.workloads, self.plan.policy)
+                for name, count in kind.count(history).items()
+            },
             owner_changes=self.world.checker.owner_changes,
             leader_changes=max(0, self.world.checker.state.epoch - 1),
             simulated_s=self.world.now_s(),
             digest=self.world.recorder.digest(),
         )
-
-
-async def _run_in(process: Any, work: Coroutine[Any, Any, Any]) -> Any:
-    return await process.start(work)

@@ -11,7 +11,7 @@ from callboard.core.state.versions import Policy
 from callboard.testing.shared_log import LogTimes
 from harness.checkers.history import History, Note
 from harness.checkers.verdict import Verdict
-from harness.simulation.checkers.history import run_checkers
+from harness.simulation.checkers.history import check_fences
 from harness.simulation.plan import LONG_TIMEOUTS, SLOPPY_CLOCKS, Fault, Plan
 from harness.simulation.run import run_plan
 from tests.support.plans import SMALL
@@ -123,4 +123,4 @@ def test_late_write_is_valid_until_new_owner_reads() -> None:
     read = Note("store", 0, {**of_actor, "accepted": True})
     late = Note("store", 10**9, {**of_actor, "fence": 2, "accepted": True})
     for notes, verdict in (((turn, late), Verdict.VALID), ((turn, read, late), Verdict.INVALID)):
-        assert dict(run_checkers(History((), notes=notes), SMALL))["FenceMonotonic"].verdict is verdict
+        assert check_fences(History((), notes=notes)).verdict is verdict

@@ -37,7 +37,7 @@ def test_simulated_run_violates_no_property(seed: int) -> None:
 @pytest.mark.slow
 def test_cleanup_after_an_expired_lease_is_not_a_second_owner() -> None:
     """A host wakes from a long pause, cancels an owned function, and gets a new lease before that has returned."""
-    result = run_plan(evolve(draw(982), has_transfers=False, has_idempotent_calls=False))
+    result = run_plan(evolve(draw(982), workloads=()))
     assert not result.violated, result.text
 
 

@@ -3,6 +3,7 @@
 import sys
 
 import callboard.host
+import callboard.testing
 from callboard.host import (
     Actor,
     Host,
@@ -17,8 +18,9 @@ from callboard.host import (
 )
 
 entries = vars(callboard.host).setdefault("entries", lambda *_: None)  # 1.0.0 has none
+vars(callboard.testing).setdefault("Workload", object)  # a host needs only the actors
 
-from harness.cluster import transfers  # noqa: E402
+from harness.workloads import transfers  # noqa: E402
 
 
 class Account(transfers.Account):

@@ -70,8 +70,8 @@ func groupByKey(h history, staleReads bool) map[string][]porcupine.Operation {
 	sort.SliceStable(h.Operations, func(a, b int) bool { return h.Operations[a].Called < h.Operations[b].Called })
 	for _, o := range h.Operations {
 		r := request{o.Function, strings.Join(split(o.Argument), ","), o.Replica, split(o.Result), o.Outcome == "info", deferred[o.Key]}
-		if strings.HasPrefix(o.Key, "tally/") {
-			continue // checked as a set by acknowledged_once, not for linearizability
+		if o.Key != "members" && !strings.HasPrefix(o.Key, "mark/") && !strings.HasPrefix(o.Key, "list/") {
+			continue // a workload of harness/workloads, which has its own checker
 		}
 		isRead := o.Function == "read" || o.Function == "list"
 		if o.Outcome == "fail" || isRead && (r.unknown || staleReads && strings.HasPrefix(o.Key, "list/")) {

@@ -54,6 +54,8 @@ async def store_outage(spec: FaultSpec, world: World) -> Course:
 def _find_switchover_problem(spec: FaultSpec, schedule: Schedule) -> str:
     if sum(each.kind in {"switchover", "store_outage", "store_restart"} for each in schedule.faults) > 1:
         return "this fault must be the only one that hits the store: there is one standby, without a proxy"
+    if "tickets" in schedule.workloads:
+        return "the workload tickets reads the store during the run, and would keep reading the former primary"
     return _find_problem(spec, schedule)
 
 

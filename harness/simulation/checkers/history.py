@@ -8,42 +8,47 @@ from attrs import evolve
 
 from callboard.core.state.versions import Policy
 from harness.checkers import activations, effects, linearizability
-from harness.checkers.calls import check_calls
 from harness.checkers.history import History, Outcome, Phase
 from harness.checkers.verdict import CheckResult, Verdict
+from harness.checkers.violation import PropertyViolation
 from harness.simulation.plan import Plan, are_all_planned
-from harness.simulation.workloads.actors import BEAT_MS
 from harness.simulation.workloads.callers import PLANNED_ERRORS
+from harness.workloads.catalog import run_checkers
 
 SEARCH_S = 2.0
 """Time limit for a linearizability search, after which the run counts as undecided."""
+UNDECIDED = "undecided"
 PROPERTIES = {
+    "definite": "DefiniteOrUnknown",
+    "fence_monotonic": "FenceMonotonic",
+    "planned_changes": "PlannedChanges",
     "turn_based": "TurnBased",
     "linearizability_mark": "LinearizableMembership",
     "linearizability_list": "DefiniteOrUnknown",
     "acknowledged_once": "DefiniteOrUnknown",
 }
-"""The property that each call checker verifies."""
+"""The property that each checker verifies. A workload names the property in each of its findings."""
 
 
-def run_checkers(history: History, plan: Plan) -> Iterator[tuple[str, CheckResult]]:
-    """Yield a (property name, result) pair for each applicable checker."""
-    yield "DefiniteOrUnknown", activations.check_definite(history)
-    yield "RemindersFire", check_reminders(history)
-    if all(fault.kind != "set_clock" for fault in plan.faults):  # a clock jump may make hosts recompute due times
-        yield "RemindersFire", check_periods(history)
+def find_violations(history: History, plan: Plan) -> Iterator[PropertyViolation]:
+    """Yield what the checkers find in a history. A search that gave up yields the name `UNDECIDED`."""
+    results = [activations.check_definite(history)]
     if plan.policy is Policy.EXCLUSIVE:
-        yield "RemindersFire", check_cancelled_reminders(history)
-        yield "FenceMonotonic", check_fences(history)
-    functions = ["append", "read"] if plan.policy is Policy.EXCLUSIVE else ["append"]  # reads may be stale
-    for result in check_calls(_drop_unseen_appends(history), functions, SEARCH_S):
-        yield PROPERTIES[result.checker], result
+        results.append(check_fences(history))
+    results += run_checkers(_drop_unseen_appends(history), plan.policy, plan.workloads, SEARCH_S)
     if plan.policy is Policy.EXCLUSIVE:
         planned = are_all_planned(plan.faults) and not plan.cancel_percent
         phases = {Phase.DURING, Phase.AFTER} if planned else {Phase.AFTER}
         # Minimum time for which a host keeps admitting calls without a leader, even if a renewal was nearly due.
         serves_ms = (plan.handoff.lease_ms - plan.handoff.leave_ms) // 3
-        yield "PlannedChanges", check_planned(history, phases, serves_ms, plan.handoff.failure_timeout_ms)
+        results.append(check_planned(history, phases, serves_ms, plan.handoff.failure_timeout_ms))
+    for result in results:
+        if "undecided" in result.stats:
+            yield PropertyViolation(UNDECIDED, result.checker)
+        if result.verdict is Verdict.INVALID and result.checker in PROPERTIES:
+            yield PropertyViolation(PROPERTIES[result.checker], "\n".join(result.explanation))
+        elif result.verdict is Verdict.INVALID:
+            yield from (PropertyViolation(*line.split(": ", 1)) for line in result.explanation)
 
 
 def _drop_unseen_appends(history: History) -> History:
@@ -136,49 +141,3 @@ def _find_lost_deregistration_spans(history: History, failure_timeout_ms: int) -
         for note in history.iter_notes("left_unheard")
         if first <= note.at_ns <= last - RECOVERY_NS
     ]
-
-
-def check_reminders(history: History) -> CheckResult:
-    """Check `RemindersFire`: every acknowledged reminder was delivered, cancelled, replaced, or is not yet due."""
-    delivered = {note.fields["set_by"] for note in history.iter_notes("reminded")}
-    cancelled = {each.argument for each in history.operations if each.function == "forget"}
-    waiting = {name for note in history.iter_notes("reminders_left") for name in note.fields["names"]}
-    newest = {
-        each.argument: each
-        for each in history.operations
-        if each.function == "remind" and each.outcome is not Outcome.FAIL
-    }
-    for name, operation in newest.items():
-        if (
-            operation.outcome is Outcome.OK
-            and str(operation.number) not in delivered
-            and name not in cancelled | waiting
-        ):
-            text = f"reminder {name} of {operation.key} was acknowledged, and is neither delivered nor in the store"
-            return CheckResult("RemindersFire", Verdict.INVALID, (text,), {"reminders": len(newest)})
-    return CheckResult("RemindersFire", Verdict.VALID, (), {"reminders": len(newest)})
-
-
-def check_periods(history: History) -> CheckResult:
-    """`RemindersFire`: the times of a periodic reminder are whole periods apart."""
-    first_ms: dict[str, int] = {}
-    for note in history.iter_notes("reminded"):
-        due_ms = note.fields["due_ms"]
-        if (due_ms - first_ms.setdefault(note.fields["set_by"], due_ms)) % BEAT_MS and note.fields["name"] == "beat":
-            text = f"the periodic reminder of {note.fields['actor']} drifted from its schedule"
-            return CheckResult("RemindersFire", Verdict.INVALID, (text,), {"reminders": len(first_ms)})
-    return CheckResult("RemindersFire", Verdict.VALID, (), {"reminders": len(first_ms)})
-
-
-def check_cancelled_reminders(history: History) -> CheckResult:
-    """Check `RemindersFire`: no delivery starts after the reminder's cancellation was acknowledged."""
-    cancelled_ns = {
-        each.argument: each.returned_ns or 0
-        for each in history.operations
-        if each.function == "forget" and each.outcome is Outcome.OK
-    }
-    for note in history.iter_notes("reminded"):
-        if note.fields["begun_ns"] > cancelled_ns.get(note.fields["name"], math.inf):
-            text = f"reminder {note.fields['name']} of {note.fields['actor']} is delivered after it was cancelled"
-            return CheckResult("RemindersFire", Verdict.INVALID, (text,), {"cancelled": len(cancelled_ns)})
-    return CheckResult("RemindersFire", Verdict.VALID, (), {"cancelled": len(cancelled_ns)})

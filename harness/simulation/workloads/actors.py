@@ -1,24 +1,16 @@
-"""Workload actors for simulated clusters. They use the application API and record their turns."""
+"""The actors that every simulated run calls. Their turns overrun, resist cancellation and call each other."""
 
 import asyncio
 import json
-from collections.abc import AsyncIterator
 from contextlib import suppress
 from types import TracebackType
 from typing import ClassVar, Self, cast
 
-from callboard.host import Actor, CallError, DeactivationReason, method, persistent
+from callboard.host import Actor, CallError, DeactivationReason, method
 from callboard.host.runtime.context.context import ActivationContext
 from callboard.testing.virtual_time import current_process
 from harness.simulation.environment.hosts import HostProcess
-from harness.simulation.environment.world import get_world
-
-BEAT_MS = 300
-ROLLED_BACK = "rolled back"
-
-
-class PlannedError(Exception):
-    """Raised by an actor at the caller's request."""
+from harness.workloads.base import PlannedError
 
 
 def _get_process() -> HostProcess:
@@ -177,67 +169,6 @@ class Notebook(Actor):
             await process.host.client.actor(Notebook, self.context.actor_id, timeout_ms=300).write("", saves=False)
 
 
-class Tickets(Actor):
-    """Issues tickets, and keeps them in a persistent attribute. Each ticket that a caller sees has to be stored."""
-
-    idle_timeout_ms: ClassVar[int] = 3000
-    issued = persistent(list[str])
-
-    @method
-    async def issue(self, count: int, hold_ms: int, raises: bool, token: str) -> AsyncIterator[str]:
-        """Stream new tickets. With `raises`, fail before sending the last one, so that it is rolled back."""
-        with RecordedTurn(self, "issue", token=token) as turn:
-            for number in range(count):
-                self.issued.append(ticket(token, number))
-                await _work(turn, hold_ms, resists=False)
-                if raises and number == count - 1:
-                    raise PlannedError(token)
-                yield ticket(token, number)
-
-    @method(interleave=True)
-    async def newest(self, _token: str) -> str:
-        """Return the newest ticket, which a turn may not have saved yet; empty if there is none."""
-        return self.issued[-1] if self.issued else ""
-
-    @method(interleave=True)
-    async def watch(self, count: int, pause_ms: int, token: str) -> AsyncIterator[str]:
-        """Yield the newest ticket `count` times."""
-        for _ in range(count):
-            yield await self.newest(token)
-            await asyncio.sleep(pause_ms / 1000)
-
-
-class Turnstile(Actor):
-    """Like `Tickets`, but queued calls share a commit."""
-
-    idle_timeout_ms: ClassVar[int] = 3000
-    batch_turns = True
-    issued = persistent(list[str])
-
-    @method
-    async def enter(self, ending: str, token: str) -> str:
-        """Issue a ticket unless `ending` is "reads", and return the newest. With "raises", it must be rolled back."""
-        with RecordedTurn(self, "enter", token=token):
-            if ROLLED_BACK in self.issued:
-                get_world().store.not_rolled_back.append(f"Turnstile/{self.context.actor_id}")
-            if ending == "raises":
-                self.issued.append(ROLLED_BACK)
-                raise PlannedError(token)
-            if ending != "reads":
-                self.issued.append(ticket(token, 0))
-            return self.issued[-1] if self.issued else ""
-
-    @method
-    async def enter_alone(self, ending: str, token: str) -> str:
-        """Like `enter`, but the `await` keeps the turn out of batches."""
-        return await self.enter(ending, token)
-
-
-def ticket(token: str, number: int) -> str:
-    """Return a ticket string that is not a substring of any other ticket."""
-    return f"<{token}.{number}>"
-
-
 class Relay(Actor):
     """Calls other actors, and is called back by them."""
 
@@ -267,52 +198,4 @@ class StrictRelay(Relay):
 RELAYS: dict[str, type[Relay]] = {"Relay": Relay, "StrictRelay": StrictRelay}
 
 
-class Alarm(Actor):
-    """Exercises reminders and timers."""
-
-    @method
-    async def remind(self, name: str, due_ms: int, token: str) -> None:
-        """Set a reminder."""
-        with RecordedTurn(self, "remind", token=token):
-            await self.context.remind(name, due_ms=due_ms, payload=token.encode())
-
-    @method(interleave=True)
-    async def replace(self, name: str, due_ms: int, token: str) -> None:
-        """Replace a reminder, possibly during its delivery."""
-        await self.context.remind(name, due_ms=due_ms, payload=token.encode())
-
-    @method
-    async def beat(self, token: str) -> None:
-        """Set a periodic reminder."""
-        with RecordedTurn(self, "beat", token=token):
-            await self.context.remind("beat", due_ms=BEAT_MS, period_ms=BEAT_MS, payload=token.encode())
-
-    @method(interleave=True)
-    async def forget(self, name: str, token: str) -> bool:  # noqa: ARG002  # callers pass one to each method
-        """Cancel a reminder, possibly during its delivery. Return whether it existed."""
-        return await self.context.cancel_reminder(name)
-
-    async def on_reminder(self, name: str, payload: bytes) -> None:
-        """Take a moment, and record the delivery. The periodic reminder cancels itself after some deliveries."""
-        with RecordedTurn(self, "on_reminder") as turn:
-            process = _get_process()
-            times = {"begun_ns": process.recorder.now_ns(), "due_ms": round(1000 * self.context.due.timestamp())}
-            await _work(turn, 8, resists=False)
-            process.note(
-                "reminded", actor=f"Alarm/{self.context.actor_id}", name=name, set_by=payload.decode(), **times
-            )
-            if name == "beat" and process.random.random() < 0.4:
-                await self.context.cancel_reminder(name)
-
-    @method
-    async def tick(self, due_ms: int, period_ms: int, token: str) -> None:
-        """Start a timer."""
-        with RecordedTurn(self, "tick", token=token):
-            self.context.start_timer("tick", self._tick, due_ms=due_ms, period_ms=period_ms)
-
-    async def _tick(self) -> None:
-        with RecordedTurn(self, "timer") as turn:
-            await _work(turn, 3, resists=False)
-
-
-KINDS: tuple[type[Actor], ...] = (Ledger, Notebook, Relay, StrictRelay, Alarm, Tickets, Turnstile)
+KINDS: tuple[type[Actor], ...] = (Ledger, Notebook, Relay, StrictRelay)

@@ -17,7 +17,8 @@ from harness.checkers.recovery import check_failover, check_recovery
 from harness.checkers.tables import check_barrier_order, check_tables
 from harness.checkers.verdict import CheckResult, Verdict
 from harness.faults.runner import measure_recovery
-from harness.faults.verdicts import run_checkers
+from harness.faults.verdicts import judge_run
+from harness.workloads.catalog import NAMES
 from tests.support.histories import MS, history, note, operation, turn
 
 S = 1000
@@ -154,7 +155,7 @@ def test_seeded_bugs_are_found(
 
 @pytest.mark.parametrize("policy", Policy)
 def test_no_checker_passes_an_empty_history(policy: Policy) -> None:
-    assert {result.verdict for result in run_checkers(History(), policy)} == {Verdict.NOT_EXERCISED}
+    assert {result.verdict for result in judge_run(History(), policy, NAMES)} == {Verdict.NOT_EXERCISED}
 
 
 def test_fencing_check_distrusts_timestamps_after_a_clock_fault() -> None:

@@ -22,7 +22,7 @@ from harness.faults.nemesis.registry import INJECTORS, Course, Nemesis
 from harness.faults.runner import RunReport, UnsettledError, _Run, find_gaps, list_unexercised, run
 from harness.faults.scenarios import CONTROLS
 from harness.faults.schedules import FaultSpec, Schedule
-from harness.faults.verdicts import MEANING, run_checkers
+from harness.faults.verdicts import MEANING, judge_run
 from harness.faults.world import World
 from tests.harness.faults.saved_runs import PAUSE
 from tests.support.histories import history, note, operation, turn
@@ -256,7 +256,7 @@ def test_seeded_bug_counts_as_caught_only_with_the_expected_finding() -> None:
     def passes(line: str, *notes: Note) -> bool:
         run = history(*notes, note("log", process="h1", line=f"Traceback (most recent call last): {line}"))
         control = next(each for each in CONTROLS if each.name == "task_exception_is_not_retrieved")
-        return RunReport(Path("run"), control, run, run_checkers(run), []).passed
+        return RunReport(Path("run"), control, run, judge_run(run), []).passed
 
     started = note("phase", phase="before")
     assert passes("RuntimeError: seeded: nobody takes this", started)

@@ -23,6 +23,7 @@ from harness.faults.schedules import GRANTED_MS, SHORT, FaultSpec, Schedule, loa
 from harness.faults.schedules import save as save_schedule
 from harness.faults.validation import check
 from harness.faults.verdicts import list_checkers
+from harness.workloads.catalog import NAMES
 
 
 @pytest.mark.slow
@@ -165,8 +166,7 @@ def test_generated_schedules_start_with_leader_fault() -> None:
 
 
 def test_each_checker_has_a_schedule_that_must_make_it_fail() -> None:
-    workloads = {"has_transfers": True, "has_idempotent_calls": True}
-    checkers = {name for policy in Policy for name in list_checkers(policy, **workloads)} - {"exactly_one"}
+    checkers = {name for policy in Policy for name in list_checkers(policy, NAMES)} - {"exactly_one"}
     assert checkers <= {checker for control in CONTROLS for checker in control.expect}
 
 

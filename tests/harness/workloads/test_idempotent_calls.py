@@ -2,9 +2,9 @@
 
 import pytest
 
-from harness.checkers.appends import check_appends
 from harness.checkers.history import Recorder
 from harness.checkers.verdict import CheckResult, Verdict
+from harness.workloads.idempotent_calls import IdempotentCalls
 
 
 def check(stored: list[int], *answers: tuple[str, int], shown: int = 0, is_unanswered: bool = False) -> CheckResult:
@@ -14,7 +14,7 @@ def check(stored: list[int], *answers: tuple[str, int], shown: int = 0, is_unans
         recorder.note("answer", logbook="a", token=7, what=what, position=position)
     recorder.note("shown", logbook="a", length=shown, last=[7] if shown else [])
     recorder.note("logbooks", stored={"a": stored}, unanswered=[7] if is_unanswered else [])
-    return check_appends(recorder.history())
+    return IdempotentCalls.judge(recorder.history())
 
 
 def test_true_answers_are_valid() -> None:
