@@ -30,12 +30,8 @@ def add_application(schedules: Iterable[Schedule], reference: str) -> list[Sched
         ValueError: The application cannot be loaded, or no schedule can run it.
     """
     reference = os.path.abspath(os.path.expanduser(reference))  # noqa: PTH100, PTH111 - it is not only a path
-    # The suite's transfers have an actor type Account, which applications are likely to have too.
-    found = [
-        evolve(each, application=reference, has_transfers=False, has_idempotent_calls=False)
-        for each in schedules
-        if accepts_application(each)
-    ]
+    # The suite's workloads have actor types such as Account, which applications are likely to have too.
+    found = [evolve(each, application=reference, workloads=()) for each in schedules if accepts_application(each)]
     if not found:
         raise ValueError("an application needs a schedule with policy exclusive, and without web_server and bug")
     check_loads(reference)

@@ -10,6 +10,7 @@ from callboard.consensus.pysyncobj_engine.options import CoreSettings
 from callboard.core.state.slot_records import HandoffSettings
 from callboard.core.state.versions import Policy
 from callboard.testing.shared_log import LogTimes
+from harness.workloads.catalog import NAMES
 
 RESTART_MS = 300
 """Delay before the simulated supervisor restarts a process."""
@@ -75,10 +76,8 @@ class Plan:
     """See `Perturbations` for this and `delay_ms`. Cancellations occur only in the fault phase."""
     quiet: QuietKind | None = None
     """Set if `NoRetriesWithoutFaults` has to hold."""
-    has_transfers: bool = False
-    """Whether accounts also pay each other with durable messages. Needs policy `exclusive`."""
-    has_idempotent_calls: bool = False
-    """Whether callers also append to logbooks with an idempotent method."""
+    workloads: tuple[str, ...] = ()
+    """The names of the workloads that run beside the calls to lists, if the policy supports them."""
 
 
 QUICK = HandoffSettings(
@@ -191,7 +190,8 @@ THEMES: dict[str, tuple[str, ...]] = {
 def draw(seed: int, *, embedded: bool = False) -> Plan:
     """Generate the plan for a seed. Without `embedded`, every fifth seed is a quiet run."""
     plan = _draw_cluster(seed, embedded=embedded)
-    return evolve(plan, has_transfers=plan.policy is Policy.EXCLUSIVE, has_idempotent_calls=not plan.quiet)
+    # The callers of idempotent methods abandon and repeat calls, which a quiet run would report.
+    return evolve(plan, workloads=tuple(name for name in NAMES if not plan.quiet or name != "idempotent_calls"))
 
 
 def _draw_cluster(seed: int, *, embedded: bool) -> Plan:

@@ -29,8 +29,6 @@ from callboard.testing.store_link import StoreFaults
 from callboard.testing.virtual_time import START_S, Process, call_outside, current_process
 from harness.checkers.history import Recorder
 from harness.checkers.violation import PropertyViolation
-from harness.cluster.appends import Appends, Logbook
-from harness.cluster.transfers import Account
 from harness.dapr.heartbeat import HeartbeatSidecar
 from harness.dapr.modern import ModernSidecar
 from harness.simulation.environment.embedded import EmbeddedGroup
@@ -44,6 +42,7 @@ from harness.simulation.goals import DiskGoal, Goal
 from harness.simulation.monitors.log import LogChecker
 from harness.simulation.monitors.retries import MOVE, START, TABLE_MS, RetryMonitor, Waste
 from harness.simulation.plan import RESTART_MS, Plan
+from harness.workloads.catalog import list_actors
 
 NEW_REPLICAS = ("m1", "m2", "m3")
 """The replica group that a cluster move targets."""
@@ -174,7 +173,6 @@ class World(ABC):
     loop: PerturbedLoop = field(init=False)
     perturbations: Perturbations = field(init=False)
     recorder: Recorder = field(init=False)
-    appends: Appends = field(init=False)
     network: CountingNetwork = field(init=False)
     log: SharedLog | EmbeddedGroup = field(init=False)
     """The engines of all replicas."""
@@ -244,7 +242,6 @@ class World(ABC):
         self.violation = loop.create_future()
         self.callers_continue.set()
         self.recorder = Recorder(self.now_ns)
-        self.appends = Appends(self.recorder.note)
         self.perturbations = loop.perturbations = Perturbations(self.random("perturbations"), self.plan.delay_ms)
         self.quiet = RetryMonitor(self.now_s, is_quiet_run=self.plan.quiet is not None)
         self.network = self.network_type(self.random("network"), self.quiet.record_waste)
@@ -550,8 +547,7 @@ class World(ABC):
             actors=[
                 *self.actor_types,
                 *(self.owned_functions if self.plan.policy is Policy.EXCLUSIVE else ()),
-                *([Account] if self.plan.has_transfers else ()),
-                *([Logbook] if self.plan.has_idempotent_calls else ()),
+                *list_actors(self.plan.workloads, self.plan.policy),
             ],
             name=process.name,
             namespace=self.plan.namespace,

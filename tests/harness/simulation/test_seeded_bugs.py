@@ -31,8 +31,8 @@ IDLE = evolve(SMALL, duration_ms=3000, think_ms=(1000, 3000))
 BUSY = evolve(IDLE, callers=2, think_ms=(5, 100))
 LONG = evolve(BUSY, long_percent=50, resist_percent=0)
 """Half of the turns are long."""
-TRANSFERS = evolve(IDLE, has_transfers=True)
-APPENDS = evolve(IDLE, has_idempotent_calls=True)
+TRANSFERS = evolve(IDLE, think_ms=(20, 400), workloads=("transfers",))
+APPENDS = evolve(IDLE, think_ms=(20, 400), workloads=("idempotent_calls",))
 SIDECARS = evolve(IDLE, sidecars=3)
 EMBEDDED = evolve(
     IDLE, embedded=CoreSettings(election_min_ms=400, election_max_ms=800, heartbeat_ms=100, fallback_ms=1000)
