@@ -34,6 +34,12 @@ ACTIONS |= {  # modules without trace validation
         "tla/stores/PipelinedTurns.tla",
     )
 }
+NOT_BUILT = {
+    *(f"PipelinedTurns::{name}" for name in ("Confirm", "Learn")),
+    *(f"DurableMessages::{name}" for name in ("Offer", "Admit", "Begin", "Share", "Confirm", "Reject")),
+    *(f"DurableMessages::{name}" for name in ("SendDelayed", "ReadDue", "SendDue")),
+}
+"""Actions that are specified ahead of their code."""
 
 
 @cache
@@ -72,7 +78,7 @@ def find_problems(sources: Mapping[str, str]) -> Iterator[str]:
             functions, checks = read_tags("code", text, action.line), read_tags("check", text, action.line)
             to_code.update((f"{path}::{name}", each) for each in functions)
             is_of_system = name in ACTIONS[path] and all(each.owner != "environment" for each in action.actors)
-            if is_of_system and not (functions and checks):
+            if is_of_system and not (checks and (functions or f"{Path(path).stem}::{name}" in NOT_BUILT)):
                 yield f"{path}::{name} needs @code and @check"
             yield from (f"{each} does not check {path}" for each in checks if each not in commands)
     yield from (f"{function} is missing, or lacks @spec: {action}" for action, function in to_code - to_spec)
