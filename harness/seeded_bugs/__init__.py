@@ -5,16 +5,12 @@ needs no hooks for them. tests/README.md describes the format. `python -m tests.
 `python -m harness.simulation --bug NAME` simulates one, and `pytest -m control` injects some into real processes.
 """
 
-from importlib import import_module
 from pathlib import Path
 
 from harness.seeded_bugs.registry import Bug, Scope, inject_bug, load_bugs
 
 __all__ = ["BUGS", "Bug", "Scope", "inject_bug"]
 
-_HERE = Path(__file__).parent
-_DECLARED = [bug for file in sorted(_HERE.glob("*.toml")) for bug in load_bugs(file)]
-for _file in sorted(_HERE.glob("[a-z]*.py")):
-    _DECLARED += getattr(import_module(f"{__name__}.{_file.stem}"), "BUGS", ())
+_DECLARED = [bug for file in sorted(Path(__file__).parent.glob("*.toml")) for bug in load_bugs(file)]
 BUGS: dict[str, Bug] = {bug.name: bug for bug in _DECLARED}
 assert len(BUGS) == len(_DECLARED), "two bugs have one name"

@@ -11,12 +11,8 @@ import msgspec
 import pytest
 from attrs import frozen
 
-from callboard.core.state import membership, snapshot
 from callboard.core.state.versions import Policy
-from callboard.server import state_machine
 from harness.seeded_bugs.edits import Edit, apply_edits
-
-Prepare = Callable[[pytest.MonkeyPatch], None]
 
 
 class Scope(Enum):
@@ -49,7 +45,7 @@ class Bug:
     name: str
     what: str
     properties: tuple[str, ...]
-    prepare: Prepare
+    prepare: Callable[[pytest.MonkeyPatch], None]
     file: Path
     origin: str = ""
     policy: Policy = Policy.EXCLUSIVE
@@ -85,37 +81,9 @@ def load_bugs(file: Path) -> Iterator[Bug]:
         )
 
 
-IMPORTED = {"apply": membership, "decode_state": snapshot, "encode_state": snapshot}
-"""Core functions that the server's state machine imports by name, and that must be patched there too."""
-
-
 @contextmanager
 def inject_bug(bug: Bug) -> Iterator[None]:
     """Apply the bug to this process for the duration of the block."""
     with pytest.MonkeyPatch.context() as patched:
         bug.prepare(patched)
-        for name, home in IMPORTED.items():
-            patched.setattr(state_machine, name, getattr(home, name))
         yield
-
-
-@frozen
-class Registrar:
-    """Collects the bugs of a module in the order of their definition."""
-
-    bugs: list[Bug]
-
-    def __call__(
-        self, *properties: str, origin: str = "", policy: Policy = Policy.EXCLUSIVE, needs: Scope = Scope.PART
-    ) -> Callable[[Prepare], Prepare]:
-        """Register the decorated function under its name; the first line of its docstring says what the bug is."""
-
-        def register(prepare: Prepare) -> Prepare:
-            lines = (prepare.__doc__ or "").strip().splitlines()
-            assert lines, f"{prepare.__name__} needs a docstring"
-            what = lines[0].rstrip(".")
-            file = Path(prepare.__code__.co_filename)
-            self.bugs.append(Bug(prepare.__name__, what, properties, prepare, file, origin, policy, needs))
-            return prepare
-
-        return register

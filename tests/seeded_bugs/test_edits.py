@@ -1,11 +1,14 @@
 """Tests that each seeded bug still fits the source, and how edits are applied."""
 
+import re
 from pathlib import Path
 
 import pytest
 
+import callboard
 from callboard.core.hosts import connection, leases
 from callboard.core.hosts.host import SentRenewals
+from callboard.host.common.errors import NotOwnerError
 from harness.seeded_bugs import BUGS, inject_bug
 from harness.seeded_bugs.edits import Edit, EditError, apply_edits
 from harness.seeded_bugs.registry import load_bugs
@@ -22,6 +25,14 @@ def test_every_edit_fits_the_source() -> None:
     assert not problems, "\n".join(problems)
 
 
+def test_edits_use_only_private_attributes_that_exist() -> None:
+    """A checker could take an AttributeError for the bug."""
+    private = re.compile(r"\.(_[a-z]\w*)")
+    source = "".join(path.read_text(encoding="utf-8") for path in Path(callboard.__file__).parent.rglob("*.py"))
+    declarations = "".join(file.read_text(encoding="utf-8") for file in {bug.file for bug in BUGS.values()})
+    assert set(private.findall(declarations)) - set(re.findall(r"\b_\w+", source)) == set()
+
+
 def test_edit_reaches_importers_until_it_is_undone() -> None:
     was_stalled, code = vars(connection)["was_stalled"], leases.was_stalled.__code__
     with pytest.MonkeyPatch.context() as patched:
@@ -29,6 +40,12 @@ def test_edit_reaches_importers_until_it_is_undone() -> None:
         assert was_stalled(0, 0)
     assert not was_stalled(0, 0)
     assert (was_stalled.__code__, vars(was_stalled), "seeded" in vars(leases)) == (code, {}, False)
+
+
+@pytest.mark.parametrize(("text", "arguments"), [("super().__init__(text.upper())", ("TEXT",)), ("pass", ("text",))])
+def test_edit_can_keep_or_drop_super(text: str, arguments: tuple[str], monkeypatch: pytest.MonkeyPatch) -> None:
+    apply_edits("bug", [Edit("NotOwnerError.__init__", "super().__init__(text)", text)], monkeypatch)
+    assert NotOwnerError("text").args == arguments
 
 
 def test_two_bugs_can_edit_one_method(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -47,6 +64,7 @@ def test_two_bugs_can_edit_one_method(monkeypatch: pytest.MonkeyPatch) -> None:
         (Edit("was_stalled", "no such text", ""), "once, not 0 times"),
         (Edit("was_stalled", "now_ms", ""), r"once, not \d times"),
         (Edit("was_stalled", None, "return renamed"), "not defined: renamed"),
+        (Edit("was_stalled", None, "renamed = 0"), "never read: renamed"),
         (Edit("was_stalled", None, "return ("), "never closed"),
         (Edit("SentRenewals.renamed", None, "return"), "no such function"),
         (Edit("router:was_stalled", None, "return"), "no such function"),

@@ -51,7 +51,7 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None, object, object]:
 
 
 def _discard_on_injection(name: str, pending: set[str], patched: pytest.MonkeyPatch) -> None:
-    from harness.seeded_bugs import BUGS  # imports the whole package, which most tests do not need
+    from harness.seeded_bugs import BUGS  # reads all declarations, which most tests do not need
 
     bug = BUGS[name]
 

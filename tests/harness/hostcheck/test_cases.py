@@ -11,7 +11,6 @@ from harness.cluster.processes import REPOSITORY
 from harness.hostcheck.__main__ import describe
 from harness.hostcheck.cases import CASES
 from harness.hostcheck.trial import Report, Trial, Verdict
-from harness.seeded_bugs import BUGS
 
 CAUGHT = {
     "join": ("spans_lose_a_slot", "a report of the granted slots"),
@@ -90,8 +89,7 @@ async def test_python_host_passes() -> None:
 @pytest.mark.catches(*(bug for bug, _ in CAUGHT.values()), in_subprocess=True)
 async def test_each_case_catches_a_bug() -> None:
     def program(name: str) -> list[str]:
-        bug = BUGS[CAUGHT[name][0]]
-        return ["tests.harness.hostcheck.buggy_host", bug.part, bug.name]
+        return ["tests.harness.hostcheck.buggy_host", CAUGHT[name][0]]
 
     def is_missed(name: str, report: Report) -> bool:
         return report.verdict is not Verdict.FAILED or CAUGHT[name][1] not in report.reason
