@@ -1,11 +1,8 @@
 """Tests that each simulator checker catches a seeded bug.
 
-Any code change alters what a seed does, so a test tries the seed in seeds.json first and then searches. With
-RECORD_SEEDS=1 and without `-n`, the tests update that file.
+Any code change alters what a seed does. `python -m tests.seeded_bugs.seeds simulator` replaces the stale seeds.
 """
 
-import json
-import os
 import re
 from pathlib import Path
 
@@ -19,14 +16,13 @@ from harness.seeded_bugs import BUGS, inject_bug
 from harness.simulation.monitors.raft import DurableBeforeSend
 from harness.simulation.plan import Fault, Plan, QuietKind
 from harness.simulation.run import run_plan
+from tests.seeded_bugs.seeds import RecordedSeeds
 from tests.support.claims import catching
 from tests.support.plans import SEEDS_MAX, SMALL, TIMES
 
 pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
-RECORDED = Path(__file__).with_name("seeds.json")
-SEEDS: dict[str, int] = json.loads(RECORDED.read_text(encoding="utf-8"))
-"""A seed that exposes each bug. Bugs that seed 1 exposes are omitted."""
+SEEDS = RecordedSeeds("simulator", Path(__file__).with_name("seeds.json"))
 IDLE = evolve(SMALL, duration_ms=3000, think_ms=(1000, 3000))
 BUSY = evolve(IDLE, callers=2, think_ms=(5, 100))
 LONG = evolve(BUSY, long_percent=50, resist_percent=0)
@@ -64,15 +60,15 @@ def cut(for_ms: int) -> Fault:
     return Fault(500, "cut_host", 0, 0, for_ms)
 
 
-def find_failing_seed(expected: str, plan: Plan, first: int) -> int:
-    """Return a seed for which the plan's violation matches `expected`. Try `first`, and then count up from 1."""
-    found, seeds = set[str](), list[int]([first, *range(1, SEEDS_MAX + 1)])
-    for seed in seeds:
+def require_violation(name: str, expected: str, plan: Plan) -> None:
+    """Fail unless the plan, with the seed that is recorded under `name`, has a violation that matches `expected`."""
+
+    def finds(seed: int) -> object:
         result = run_plan(evolve(plan, seed=seed))
-        if re.search(f"^(also )?{expected}", f"{result.violated}: {result.text}", re.DOTALL | re.MULTILINE):
-            return seed
-        found.add(f"{result.violated or 'nothing'} {result.text[:60]}")
-    pytest.fail(f"no seed up to {SEEDS_MAX} produces {expected!r}; found: {sorted(found)[:10]}")
+        print(f"seed {seed}: {result.violated or 'nothing'} {result.text[:200]}")  # pytest shows this after a failure
+        return re.search(f"^(also )?{expected}", f"{result.violated}: {result.text}", re.DOTALL | re.MULTILINE)
+
+    SEEDS.require(name, finds, range(1, SEEDS_MAX + 1))
 
 
 @pytest.mark.parametrize(
@@ -375,11 +371,7 @@ def find_failing_seed(expected: str, plan: Plan, first: int) -> int:
 )
 def test_seeded_bug_is_found(bug: str, finding: str, plan: Plan) -> None:
     with inject_bug(BUGS[bug]):
-        seed = find_failing_seed(finding, plan, SEEDS.get(bug, 1))
-    if os.environ.get("RECORD_SEEDS"):
-        SEEDS[bug] = seed
-        seeds = {name: each for name, each in sorted(SEEDS.items()) if each != 1}
-        RECORDED.write_text(json.dumps(seeds, indent=1) + "\n", encoding="utf-8")
+        require_violation(bug, finding, plan)
 
 
 @pytest.mark.catches("journal_not_synced")
@@ -391,4 +383,5 @@ def test_lost_entry_is_detected_without_the_check_of_messages(monkeypatch: pytes
 
 def test_excessive_clock_drift_is_detected() -> None:
     """The simulator must report a lease violation when clocks drift far beyond the tolerated 1%."""
-    find_failing_seed("GoneImpliesLeaseExpired", evolve(BUSY, clock_error_ppm=300_000, faults=(cut(4000),)), first=3)
+    plan = evolve(BUSY, clock_error_ppm=300_000, faults=(cut(4000),))
+    require_violation("excessive_clock_drift", "GoneImpliesLeaseExpired", plan)
