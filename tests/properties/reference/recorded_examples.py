@@ -1,12 +1,8 @@
 """Recorded Hypothesis examples and walk seeds for seeded bugs that take long to find.
 
-The test tries the recorded example of a bug first. If it no longer reproduces the bug because the machine has
-changed, the test falls back to a full search. To record all examples again, run:
-
-    python -m tests.properties.reference.recorded_examples
+`python -m tests.seeded_bugs.seeds machines walks` replaces those that are stale.
 """
 
-import json
 import time
 from pathlib import Path
 
@@ -14,24 +10,27 @@ import hypothesis
 from hypothesis.errors import HypothesisException
 from hypothesis.stateful import run_state_machine_as_test
 
-from harness.seeded_bugs import BUGS, Bug, inject_bug
-from tests.properties.reference.machines import find_machine, find_walk, search_walks
+from harness.seeded_bugs import Bug, inject_bug
+from tests.properties.reference.machines import find_machine, search_walks
 from tests.seeded_bugs.detectors import Limits
+from tests.seeded_bugs.seeds import RecordedSeeds, is_recording
 from tests.support.models import get_step_count, get_violated_property, make_search_settings, search
 
 FILE = Path(__file__).with_name("recorded_examples.json")
+EXAMPLES, WALK_SEEDS = RecordedSeeds("machines", FILE), RecordedSeeds("walks", FILE)
 LONG_S = 0.5
 """Minimum CPU time of a search for its example to be recorded."""
 
 
 def reproduces(bug: Bug) -> bool:
     """Return whether the bug has a recorded example that still fails."""
-    example = json.loads(FILE.read_text(encoding="utf-8")).get(bug.name)
+    example = EXAMPLES.read().get(bug.name)
     if example is None:
         return False
     if (machine := find_machine(bug)) is None:
-        return search_walks(bug, [example]) is not None
-    replayed = hypothesis.reproduce_failure(hypothesis.__version__, example.encode())(type("Replayed", (machine,), {}))
+        return search_walks(bug, [int(example)]) is not None
+    replay = hypothesis.reproduce_failure(hypothesis.__version__, str(example).encode())
+    replayed = replay(type("Replayed", (machine,), {}))
     try:
         with inject_bug(bug):
             run_state_machine_as_test(replayed, settings=make_search_settings(1, get_step_count(machine)))
@@ -42,27 +41,27 @@ def reproduces(bug: Bug) -> bool:
     return False
 
 
-def find_example(bug: Bug) -> str | int | None:
-    """Return a failing example of the bug's machine, or a failing seed of its walk. None if it has neither."""
-    if machine := find_machine(bug):
-        with inject_bug(bug):
-            effort, _ = search(
-                machine, examples=Limits().examples, steps=get_step_count(machine), properties=bug.properties
-            )
-        return effort.example
-    found = search_walks(bug, range(Limits().examples)) if find_walk(bug) else None
-    return found[0] if found else None
+def require_example(bug: Bug) -> None:
+    """Fail unless the recorded example reproduces the bug or, if there is none, a search of its machine finds it.
+
+    A search gets its whole budget, because Hypothesis repeats only examples exactly, and not searches.
+    """
+    if bug.name in EXAMPLES.read():
+        if reproduces(bug):
+            return
+        EXAMPLES.fail_unless_recording(bug.name)
+    machine, began_s = find_machine(bug), time.process_time()
+    assert machine is not None
+    with inject_bug(bug):
+        effort, _ = search(
+            machine, examples=Limits().examples, steps=get_step_count(machine), properties=bug.properties
+        )
+    if is_recording():
+        EXAMPLES.write(bug.name, effort.example if time.process_time() - began_s > LONG_S else None)
+        if not reproduces(bug):  # a test must not depend on an example that fails only sometimes
+            EXAMPLES.write(bug.name, None)
 
 
-def main() -> None:
-    """Search for all bugs that machines and walks must find, and record the results of long searches."""
-    found = {}
-    for name, bug in BUGS.items():
-        began_s = time.process_time()
-        if (example := find_example(bug)) is not None and time.process_time() - began_s > LONG_S:
-            found[name] = example
-    FILE.write_text(json.dumps(found, indent=1) + "\n", encoding="utf-8")
-
-
-if __name__ == "__main__":
-    main()
+def require_walk(bug: Bug) -> None:
+    """Fail unless the recorded seed of the bug's walk finds it or, if there is none, one of the first seeds does."""
+    WALK_SEEDS.require(bug.name, lambda seed: search_walks(bug, [seed]), range(Limits().examples))

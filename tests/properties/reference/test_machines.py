@@ -15,7 +15,7 @@ from tests.properties.reference.connection_machine import TestConnection
 from tests.properties.reference.exclusive_walk import walk_without_model
 from tests.properties.reference.machines import WALKS, find_machine, find_walk
 from tests.properties.reference.membership_machine import TestMembership
-from tests.properties.reference.recorded_examples import find_example, reproduces
+from tests.properties.reference.recorded_examples import require_example, require_walk
 from tests.properties.reference.store_machine import TestStores
 from tests.properties.reference.table_machine import TestTables
 from tests.support.claims import catching
@@ -43,9 +43,15 @@ def test_random_protocol_runs_match_the_reference_model(name: str, seeds: range)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", [catching(name) for name, bug in BUGS.items() if find_machine(bug) or find_walk(bug)])
-def test_seeded_bug_is_found(name: str) -> None:
-    assert reproduces(BUGS[name]) or find_example(BUGS[name]) is not None
+@pytest.mark.parametrize("name", [catching(name) for name, bug in BUGS.items() if find_machine(bug)])
+def test_machine_finds_seeded_bug(name: str) -> None:
+    require_example(BUGS[name])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", [catching(name) for name, bug in BUGS.items() if find_walk(bug)])
+def test_walk_finds_seeded_bug(name: str) -> None:
+    require_walk(BUGS[name])
 
 
 @pytest.mark.slow
