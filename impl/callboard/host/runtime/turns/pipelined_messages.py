@@ -1,0 +1,61 @@
+"""Decides whether a message to an actor under `Actor.pipeline_turns` runs, and what its sender's host is told.
+
+That host may send *followers* behind a pair's first message, without waiting for it (tla/stores/DurableMessages.tla).
+A follower names its predecessor, and runs only if the latest savepoint ends with that one. Otherwise its result is
+`NOT_YET`, as is that of a message which was rolled back only because the store refused another turn's savepoint.
+"""
+
+import msgspec
+
+from callboard.host.actor.definition import NOT_YET, PLACES_MAX, PLACES_MIN
+from callboard.host.actor.turn import Phase, Turn
+from callboard.host.common.errors import ActorFailedError, MissingMessageError
+from callboard.host.runtime.activations.activation import Activation
+from callboard.host.runtime.transactions.pipelined_committer import PipelinedCommitter
+from callboard.host.stores.base import MessageId
+
+_REFUSALS = frozenset(each.__name__ for each in PipelinedCommitter.REFUSALS)
+
+
+async def must_run(activation: Activation, turn: Turn, message: MessageId) -> bool:
+    """Return whether the method of a message must run. A follower needs `is_next` again before it begins."""
+    committer = activation.transaction.committer
+    # Calls that keep exceeding a limit would roll back every message behind them, even those that would make room.
+    if isinstance(committer, PipelinedCommitter) and committer.has_met_limit:
+        await committer.wait_for_limits()
+    if turn.follows is not None:
+        return is_next(activation, turn)
+    if activation.look_ahead is not None:
+        await activation.look_ahead.join(turn)
+    return await committer.is_undelivered(message)
+
+
+def is_next(activation: Activation, turn: Turn) -> bool:
+    """Return whether the latest savepoint ends with the message that this one follows. If not, send it back."""
+    assert turn.message is not None
+    committer = activation.transaction.committer
+    if isinstance(committer, PipelinedCommitter) and committer.get_last_message(turn.message.sender) == turn.follows:
+        return True
+    turn.result = NOT_YET
+    return False
+
+
+def offer_places(activation: Activation, turn: Turn) -> bytes:
+    """Return the result of a message that has run: how many more its sender's host may have in flight."""
+    # The offers end when half of the room is taken, because all hosts may use theirs at the same time.
+    places = 0 if turn.is_retry else (activation.messages_max - 2 * activation.waiting_messages) // 4
+    return msgspec.msgpack.encode(min(max(places, PLACES_MIN), PLACES_MAX))
+
+
+def excuse(activation: Activation, turn: Turn, failed: ActorFailedError) -> ActorFailedError | None:
+    """Return the error for the sender's host, or give the turn a result if its message is not to blame."""
+    committer = activation.transaction.committer
+    if not isinstance(committer, PipelinedCommitter) or turn.phase is not Phase.SAVING:
+        return failed
+    if failed.error_type in _REFUSALS and committer.refused != turn.message:
+        turn.result = NOT_YET
+    elif failed.error_type == MissingMessageError.__name__:  # it was dropped, so nothing is left to deliver
+        turn.result = b""
+    else:
+        return failed
+    return None
