@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from callboard.host import PostgresStore, SqliteStore
+from callboard.host import PostgresStore, SqliteStore, StateStore
 from harness.checkers.violation import PropertyViolation
 from harness.seeded_bugs import BUGS, inject_bug
 from tests.properties.pipeline.walk import walk_pipeline
@@ -23,14 +23,11 @@ def test_keys_entries_and_messages_count_once_in_one_pipeline() -> None:
 
 @pytest.mark.parametrize("kind", ["sqlite", "postgres"])
 def test_the_same_holds_on_a_real_store(kind: str, request: pytest.FixtureRequest, tmp_path: Path) -> None:
-    counts = Counter[str]()
-    for seed in range(10, 13):
-        if kind == "sqlite":
-            real: SqliteStore | PostgresStore = SqliteStore(tmp_path / f"{seed}.db")
-        else:
-            real = PostgresStore(request.getfixturevalue("database_server").new_database(), timeout_ms=60_000)
-        with InstantStore(real) as store:
-            counts += walk_pipeline(seed, store)
+    real: StateStore = SqliteStore(tmp_path / "state.db")
+    if kind == "postgres":
+        real = PostgresStore(request.getfixturevalue("database_server").new_database(), timeout_ms=60_000)
+    with InstantStore(real) as store:
+        counts = sum((walk_pipeline(seed, store) for seed in range(10, 14)), Counter[str]())
     assert counts["commits with several messages"]
 
 

@@ -18,6 +18,7 @@ from callboard.testing import run as run_on_virtual_time
 from harness.checkers.violation import PropertyViolation
 from tests.properties.pipeline.actors import KEYS, STEPS, Book, Hot, Run, Sender, Sink, Step, describe
 from tests.properties.pipeline.faults import FaultyStore, disturb
+from tests.properties.reference.faulty_link import NUMBERS
 
 SENDERS = "abcd"
 BURSTS = 3
@@ -152,7 +153,7 @@ async def _play(run: Run, seed: int, real: StateStore) -> None:
 
 def walk_pipeline(seed: int, store: StateStore | None = None) -> Counter[str]:
     """Run a seed, and return what it has exercised. Seeds can share a store. Raises PropertyViolation."""
-    run = Hot.run = Run(str(seed), Random(seed))
+    run = Hot.run = Run(str(seed if store is None else next(NUMBERS)), Random(seed))
     with disturb(run):
         run_on_virtual_time(_play(run, seed, store or MemoryStore()))
     for name, text in run.violations:
