@@ -155,6 +155,8 @@ class RawBookkeeper(Actor):
     async def send(self, run: Method, step: Send) -> None:
         name = self.audit.add(run, f"message {next(NUMBERS)}")
         self.scripts.handlers[name.encode()] = step.handler, 0
+        if not run.is_message:
+            self.audit.limited.add(name)
         unlisted = step.unlisted if run.is_writer else ("sender", *step.unlisted)
         self.audit.history.unlisted.update(f"sent {name}" if end == "sender" else name for end in unlisted)
         await self.context.send(type(self), self.context.actor_id).receive(name)
@@ -192,6 +194,7 @@ class RawBookkeeper(Actor):
     @method
     async def receive(self, name: str) -> None:
         with self.running() as run:
+            run.is_message = True
             handler, _ = self.scripts.handlers[name.encode()]
             is_raw = self.audit.is_raw  # a message cannot save raw state
             steps = [each for each in handler.steps if not (is_raw and str(each).startswith("write"))]

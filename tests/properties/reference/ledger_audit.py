@@ -59,6 +59,7 @@ class Method:
 
     is_writer: bool
     saves_each_change: bool = False
+    is_message: bool = False
     made: list[str] = field(factory=list)
     unsaved: list[str] = field(factory=list)
     last_savepoint: frozenset[str] = frozenset()
@@ -80,6 +81,8 @@ class Audit:
         """How often a reminder was set or cancelled by name, other than by its own handler."""
         self.returned: list[str] = []
         """The runs and messages whose handlers have returned."""
+        self.limited: set[str] = set()
+        """The messages that count against the limit, because no message's method has sent them."""
         self.trespasses: set[str] = set()
         self.acknowledged: set[str] = set()
         self.stored_s: dict[str, float] = {}

@@ -20,6 +20,8 @@ from callboard.host.actor.state import PersistentAttribute
 from callboard.host.runtime.activations.activation import Activation
 from callboard.host.runtime.transactions.changes import Changes
 from callboard.host.runtime.transactions.committer import Committer
+from callboard.host.runtime.transactions.entry_cache import EntryCache
+from callboard.host.runtime.transactions.pipelined_committer import PipelinedCommitter
 from callboard.host.runtime.transactions.receipts import Receipts, SweepClock
 from callboard.host.runtime.transactions.transaction import Transaction
 from callboard.host.runtime.transactions.writers import Writers
@@ -32,7 +34,7 @@ TRACKED_MAX = 5_000
 
 _PARTS = frozenset(
     {ActorKey, Latch, PersistentAttribute, RetainedFields, Transaction, Writers, Changes, Committer, Receipts}
-    | {SweepClock, asyncio.Lock, Context}
+    | {PipelinedCommitter, EntryCache, SweepClock, asyncio.Lock, Context}
 )
 """The classes whose instances belong to one activation for as long as it lasts."""
 
