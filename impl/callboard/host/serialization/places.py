@@ -144,11 +144,17 @@ def list_columns(value: Any, shape: Shape) -> list[Column]:
         for edge in column.edges:
             found = [*edge.read(column.values)]
             kinds = {*map(type, found)}
-            for kind in kinds if len(kinds) == 1 else dict.fromkeys(map(type, found)):  # in a repeatable order
+            for kind in kinds if len(kinds) == 1 else _order_kinds(edge.shape, kinds, found):
                 if (edges := _compile_edges(edge.shape, kind)) is not None:
                     values = found if len(kinds) == 1 else [*compress(found, match_class(found, kind))]
                     columns.append(Column(kind, values, edges, (column, edge, found)))
     return columns
+
+
+def _order_kinds(shape: Shape, kinds: set[type], found: list[Any]) -> Iterable[Any]:
+    """Return at least the classes that have parts, in a repeatable order. Only several need another pass."""
+    containers = [each for each in kinds if _compile_edges(shape, each) is not None]
+    return containers if len(containers) < 2 else dict.fromkeys(map(type, found))
 
 
 @lru_cache(maxsize=COMPILED_MAX)
