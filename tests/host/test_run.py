@@ -74,13 +74,14 @@ def test_a_test_cluster_names_the_function_that_can_run_it() -> None:
 
 @pytest.mark.slow
 @pytest.mark.process
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-async def test_a_host_starts_children_and_leaves_on_a_signal(number: int, tmp_path: Path) -> None:
+@pytest.mark.parametrize(("number", "launcher"), [(signal.SIGINT, ""), (signal.SIGTERM, "-m callboard run --")])
+async def test_a_host_starts_children_and_leaves_on_a_signal(number: int, launcher: str, tmp_path: Path) -> None:
     (tmp_path / "program.py").write_text(PROGRAM)
+    parent = [sys.executable, *launcher.split()] if launcher else []
     async with run_replica() as replica:
         done = await asyncio.to_thread(
             subprocess.run,
-            [sys.executable, "program.py", str(number)],
+            [*parent, sys.executable, "program.py", str(number)],
             cwd=tmp_path,
             env=os.environ | {"CALLBOARD_ADDRESS": f"127.0.0.1:{replica.grpc_port}"},
             capture_output=True,
