@@ -30,6 +30,9 @@ def case(name: str, bug: str, message: str) -> object:
         case("reminders", "earlier_reminder_keeps_timer", "is due"),
         case("liveness", "renewal_keeps_place_in_queue", "silent"),
         case("watches", "diff_reads_only_first_chunk", "router"),
+        pytest.param(
+            "watches", "unwatched_feed_goes_stale", "router", marks=pytest.mark.catches("unwatched_feed_goes_stale")
+        ),
     ],
 )
 def test_seeded_bug_is_found(name: str, bug: str, message: str) -> None:

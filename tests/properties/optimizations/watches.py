@@ -26,7 +26,8 @@ class WatchMachine(RuleBasedStateMachine):
         super().__init__()
         self.watches = Watches()
         self.namespace = HostNamespace(Policy.EVENTUAL, Version(0, 1), 9)
-        self.cursors = [self.watches.open("shop", self.namespace) for _ in range(2)]
+        self.cursors = {router: self.watches.open("shop", self.namespace) for router in range(2)}
+        """Those of the connected routers."""
         self.views = [empty_view(9), empty_view(9)]
         self.recreate_namespace(9, {"A", "B", "C"})
 
@@ -50,12 +51,19 @@ class WatchMachine(RuleBasedStateMachine):
             tables[kind] = SlotTable(tuple(owners), tuple(versions))
         version = self.namespace.version.wire
         self.publish(evolve(self.namespace, tables=tables))
-        [delta] = self.watches._watched["shop"].feed.find_deltas(version)
-        assert not delta.is_snapshot, "a small change needs the whole table"
+        if self.cursors:
+            [delta] = self.watches._watched["shop"].feed.find_deltas(version)
+            assert not delta.is_snapshot, "a small change needs the whole table"
+
+    @rule(routers=st.sets(ROUTERS, min_size=1))
+    def disconnect(self, routers: set[int]) -> None:
+        """Without any watch, the replica keeps no feed."""
+        for router in routers & self.cursors.keys():
+            self.cursors.pop(router).close()
 
     @rule(router=ROUTERS, has_table=st.booleans())
     def reconnect(self, router: int, has_table: bool) -> None:
-        self.cursors[router].close()
+        self.disconnect({router})
         cursor = self.cursors[router] = self.watches.open("shop", self.namespace)
         view = self.views[router] = self.views[router] if has_table else empty_view(9)
         cursor.version, cursor.digest = view.version, view.digest
@@ -64,10 +72,13 @@ class WatchMachine(RuleBasedStateMachine):
     def corrupt_table(self, router: int) -> None:
         """Only the digest shows that the router needs a snapshot."""
         self.views[router] = empty_view(9)
-        self.cursors[router].digest = self.views[router].digest
+        if router in self.cursors:
+            self.cursors[router].digest = self.views[router].digest
 
     @rule(router=ROUTERS)
     def poll(self, router: int) -> None:
+        if router not in self.cursors:
+            self.reconnect(router, has_table=True)
         for payload in self.cursors[router].changes():
             delta = convert.decode_delta(host_pb2.WatchUpdate.FromString(payload).table)
             try:
