@@ -66,7 +66,7 @@ def _report_failure(task: Task, batch: Batch, examples: int, cpu_s: float) -> No
     click.echo("\n".join(["", *batch.steps, *batch.final_steps, "", batch.failure, ""]))
     shrunk = f"; shrunk in {batch.shrink_s:.0f}" if task.name in MACHINES else ""
     click.echo(f"Found in {examples} examples and {cpu_s:.0f} CPU seconds{shrunk}.")
-    options = f" BUG={task.bug}" * bool(task.bug) + f" DB={task.store}" * (task.store != "memory")
+    options = f" BUG={task.bug}" * bool(task.bug) + f" DB={task.store}" * bool(task.store)
     click.echo(f"Repeat: make properties ONLY={task.name} SEED={task.seed}{options}")
     if task.bug and task.name == "cluster" and (violation := replay(batch.steps[1:-1])):  # only workers have the bug
         raise click.ClickException(f"these steps also fail without the seeded bug:\n{violation}")
@@ -81,7 +81,9 @@ def _report_failure(task: Task, batch: Batch, examples: int, cpu_s: float) -> No
     help="Keep searching for this long.  [default: up to a minute of CPU time for each search; 5m with --bug]",
 )
 @click.option("--bug", metavar="NAME", help="Inject this seeded bug.")
-@click.option("--db", type=click.Choice(STORES), help=f"The store, for: {', '.join(ON_ANY_STORE)}.  [default: memory]")
+@click.option(
+    "--db", type=click.Choice(STORES), help=f"The store, for: {', '.join(ON_ANY_STORE)}.  [default: mostly memory]"
+)
 @click.option("--seed", type=int, default=lambda: random.randrange(10**6), help="The first seed.  [default: random]")
 @click.option("--jobs", type=click.IntRange(1), default=os.cpu_count(), help="Processes.  [default: one per core]")
 def main(*, names: Sequence[str], time_ms: int | None, bug: str | None, db: str | None, seed: int, jobs: int) -> None:
@@ -99,7 +101,7 @@ def main(*, names: Sequence[str], time_ms: int | None, bug: str | None, db: str 
     totals = {name: Counter[str]() for name in names or (ON_ANY_STORE if db else NAMES)}
     reached, examples, cpu_s = Counter[str](), Counter[str](), defaultdict[str, float](float)
     click.echo(f"Searching: {', '.join(totals)}")
-    with closing(search(plan_batches(list(totals), seed, time_ms, cpu_s), jobs, bug, db or "memory")) as batches:
+    with closing(search(plan_batches(list(totals), seed, time_ms, cpu_s), jobs, bug, db)) as batches:
         for task, batch in batches:
             totals[task.name].update(batch.counts)
             reached.update(batch.reached)

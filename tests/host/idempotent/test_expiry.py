@@ -176,3 +176,11 @@ async def test_sweep_keeps_up_with_a_deep_mailbox(monkeypatch: pytest.MonkeyPatc
 
         await asyncio.gather(*(call_steadily() for _ in range(50)))
         assert store.count_rows() < 400 < store.commits // 3
+
+
+@pytest.mark.slow
+async def test_repeat_just_before_a_distant_deadline_finds_its_receipt(bank: Bank) -> None:
+    """The host's own deadline is 2% earlier, which is far more than the grace period."""
+    await bank.account("k", timeout_ms=10 * DAY_MS).add(5)
+    await bank.advance(10 * DAY_MS)
+    assert await bank.account("k").add(5) == 5

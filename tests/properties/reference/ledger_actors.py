@@ -63,9 +63,8 @@ class RawBookkeeper(Actor):
             yield run
         except BaseException as error:
             self.audit.fail(run)
-            # The host cannot tell such a reference from that of a thread which the cancelled writer has left behind.
-            is_cancelled = is_writer and not isinstance(error, Exception)
-            self.audit.may_fail |= is_cancelled and self.audit.plan.reference == "outside"
+            # The host cannot tell such a reference from that of a thread which the failed writer has left behind.
+            self.audit.may_fail |= is_writer and self.audit.plan.reference == "outside"
             # A stream that is closed at a `yield` may not have saved yet, so that is a rollback as in `Audit.fail`.
             is_closed = is_writer and isinstance(error, GeneratorExit) and bool(run.last_savepoint)
             self.audit.may_fail |= is_closed and bool(self.audit.plan.reference)

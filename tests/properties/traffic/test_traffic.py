@@ -1,0 +1,80 @@
+"""Short runs of the searches that draw traffic, on each store, and the seeded bugs that they must find."""
+
+from collections import Counter
+from collections.abc import Callable
+from contextlib import nullcontext
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from callboard.host import MemoryStore, PostgresStore, SqliteStore, StateStore
+from harness.checkers.violation import PropertyViolation
+from harness.seeded_bugs import BUGS, inject_bug
+from tests.properties.reference.faulty_link import InstantStore
+from tests.properties.traffic.plans import Plan, draw_bursts, draw_messages, draw_overload, draw_receipts
+from tests.properties.traffic.walk import check_plan, run_plan
+
+pytestmark = pytest.mark.slow
+
+DRAWS: dict[str, Callable[[Random], Plan]] = {
+    "turns": draw_bursts,
+    "messages": draw_messages,
+    "receipts": draw_receipts,
+    "overload": draw_overload,
+}
+"""By the name of their search."""
+PLANS_MAX = 200
+
+
+@pytest.mark.parametrize("kind", ["memory", "sqlite", "postgres"])
+def test_keys_entries_and_messages_count_once(kind: str, request: pytest.FixtureRequest, tmp_path: Path) -> None:
+    real: StateStore = SqliteStore(tmp_path / "state.db", timeout_ms=60_000) if kind == "sqlite" else MemoryStore()
+    if kind == "postgres":
+        real = PostgresStore(request.getfixturevalue("database_server").new_database(), timeout_ms=60_000)
+    exercised = Counter[str]()
+    with nullcontext(real) if kind == "memory" else InstantStore(real) as store:
+        for draw in DRAWS.values():
+            for seed in range(8 if kind == "memory" else 2):
+                exercised += check_plan(draw(Random(seed)), store)
+    assert {"shared commits", "messages", "repeated answers", "cleanups", "BusyError"} <= exercised.keys()
+
+
+def case(search: str, bug: str, rule: str) -> object:
+    return pytest.param(search, bug, rule, id=f"{bug}-{search}", marks=pytest.mark.catches(bug))
+
+
+@pytest.mark.parametrize(
+    ("search", "bug", "rule"),
+    [
+        case("turns", "shared_commit_skips_ahead", "EntriesFollowState"),
+        case("turns", "shared_commit_keeps_the_first_entry", "EntriesFollowState"),
+        case("turns", "rejection_fails_all_that_share_it", "NoUnexpectedErrors"),
+        case("turns", "turns_reply_before_commit", "SeenIsStored"),
+        case("messages", "shared_commit_reorders_messages", "MessagesApplyOnce"),
+        case("messages", "message_rows_sort_as_text", "MessagesApplyOnce"),
+        case("messages", "messages_cannot_send_messages", "MessagesArrive"),
+        case("receipts", "sweep_trusts_the_last_row", "CallsApplyOnce"),
+        case("receipts", "own_keys_ignore_the_timeout", "CallsApplyOnce"),
+        case("receipts", "receipts_end_with_the_hosts_deadline", "CallsApplyOnce"),
+        case("receipts", "forgotten_keys_leave_the_floor", "CallsApplyOnce"),
+        case("receipts", "exceptions_leave_no_receipt", "AnswersAreTrue"),
+        case("receipts", "cleanup_is_early", "CallsApplyOnce"),
+        case("receipts", "cleanup_skips_generated_keys", "ReceiptsExpire"),
+        case("overload", "late_turn_reported_as_not_executed", "DefiniteOrUnknown"),
+    ],
+)
+def test_seeded_bug_is_found(search: str, bug: str, rule: str) -> None:
+    with inject_bug(BUGS[bug]):
+        plans = (DRAWS[search](Random(seed)) for seed in range(PLANS_MAX))
+        assert any(each.name == rule for plan in plans for each in run_plan(plan).violations)
+
+
+@pytest.mark.catches("sweep_trusts_the_last_row")
+def test_violation_names_its_rule_and_a_shrunk_plan() -> None:
+    with inject_bug(BUGS["sweep_trusts_the_last_row"]):
+        plans = (draw_receipts(Random(seed)) for seed in range(PLANS_MAX))
+        plan = next(each for each in plans if run_plan(each).violations)
+        with pytest.raises(PropertyViolation, match=r"^CallsApplyOnce: ") as raised:
+            check_plan(plan)
+    assert 2 <= str(raised.value).count("number=") < len(plan.list_requests())
