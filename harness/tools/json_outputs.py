@@ -5,6 +5,7 @@ import json
 import shlex
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import asynccontextmanager, suppress
+from datetime import timedelta
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -58,15 +59,16 @@ class Meter(Actor):
 
 
 class Lamp(Actor):
-    """An actor with a reminder and a message for `actor show`, and an endless turn for `cancel`."""
+    """An actor with a reminder and messages for `actor show`, and an endless turn for `cancel`."""
 
     sends_messages = True
 
     @method
     async def switch(self) -> None:
-        """Set the reminder, and send the message."""
+        """Set the reminder, and send the messages."""
         await self.context.remind("off", due_ms=3_600_000)
         await self.context.send(Meter, "a").count()
+        await self.context.send(Meter, "a", due=timedelta(hours=1)).count()
 
     @method
     async def glow(self) -> AsyncGenerator[bool]:

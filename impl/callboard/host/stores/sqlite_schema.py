@@ -14,6 +14,7 @@ FORMAT = 1
 """The format version of new stores. Existing stores keep theirs, so that older hosts can still use them."""
 NOW_MS = "CAST((julianday('now') - 2440587.5) * 86400000 AS INTEGER)"
 _NEW_FORGOTTEN = "callboard_forgotten WHERE (namespace, type, position) = (NEW.namespace, NEW.type, NEW.position)"
+_NEW_ENTRIES = "callboard_entry WHERE (namespace, type, id) = (NEW.namespace, NEW.type, NEW.id)"
 FENCED_NAMESPACES = f"callboard_floor WHERE instr(owner, '{UNFENCED}') = 0"
 IS_RECEIPT = f"(key >= X'{RESERVED_FIRST.hex()}' AND key < X'{RESERVED_END.hex()}')"
 _SCHEMA = f"""
@@ -49,7 +50,9 @@ CREATE TABLE IF NOT EXISTS callboard_progress (namespace TEXT PRIMARY KEY, progr
 -- A deletion replaces the actor's row. As a trigger, this also works for the hosts of 1.0, which know no entries.
 DROP TRIGGER IF EXISTS callboard_deleted;
 CREATE TRIGGER callboard_deleted AFTER INSERT ON callboard_actor WHEN NEW.value IS NULL BEGIN
-    DELETE FROM callboard_entry WHERE (namespace, type, id) = (NEW.namespace, NEW.type, NEW.id) AND NOT {IS_RECEIPT};
+    -- As two ranges of the index, so that the reserved entries between them are not visited.
+    DELETE FROM {_NEW_ENTRIES} AND key < X'{RESERVED_FIRST.hex()}';
+    DELETE FROM {_NEW_ENTRIES} AND key >= X'{RESERVED_END.hex()}';
 END;
 DROP VIEW IF EXISTS callboard_fence_check;
 CREATE VIEW callboard_fence_check (namespace, type, id, fence, position) AS SELECT 0, 0, 0, 0, 0 WHERE 0;
@@ -74,10 +77,10 @@ CREATE TRIGGER callboard_token_required INSTEAD OF INSERT ON callboard_fence_che
 END;
 """  # noqa: S608
 """The counterpart of `postgres_schema`, which explains `callboard_forgotten`."""
-_LACKS_SCHEMA = (
-    "SELECT count(*) < 3 FROM sqlite_master WHERE name IN ('callboard_class', 'callboard_progress', 'callboard_store')"
-)
-"""Checks for the newest tables, and for a table that an operator may have dropped to start over."""
+_LACKS_SCHEMA = """
+SELECT count(*) < 4 FROM sqlite_master WHERE name IN ('callboard_class', 'callboard_progress', 'callboard_store')
+    OR (name = 'callboard_deleted' AND NOT instr(sql, ' AND NOT '))"""
+"""Checks for the newest tables and trigger, and for a table that an operator may have dropped to start over."""
 _LACKING_ROWIDS = """
 SELECT name, sql FROM sqlite_master
 WHERE name IN ('callboard_actor', 'callboard_reminder') AND sql LIKE '%WITHOUT ROWID'"""

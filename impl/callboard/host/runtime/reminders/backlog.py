@@ -1,0 +1,56 @@
+"""Decides how many of a sender's due messages may be undelivered, in all and for each receiver.
+
+Sending them all would fill the sender's limit, and its turns could send nothing. A single bound would let a receiver
+that fails take all the room. So each receiver, and each type of receivers, gets only a share of the room that is left.
+"""
+
+from collections import Counter
+from collections.abc import Iterable
+
+from callboard.host.stores.base import Reminder, is_message
+from callboard.host.stores.delayed import TOKEN_PREFIX
+from callboard.host.stores.messages import get_queue, get_type_digest
+
+ROOM = 800
+"""A receiver without messages gets one while its type has fewer than remain of this. One type can have 400."""
+QUEUE_ROOM = 300
+"""A receiver gets more while it has fewer than half of what remains of this. One receiver can have 100."""
+
+
+class Backlog:
+    """A sender's delayed messages that were sent, and are not yet delivered. Its other messages take no room."""
+
+    def __init__(self, rows: Iterable[Reminder]) -> None:
+        self._total = 0
+        self._by_queue = Counter[str]()
+        self._by_type = Counter[str]()
+        self._oldest_ms: dict[str, int] = {}
+        """By queue."""
+        self._newest_ms: dict[str, int] = {}
+        """By type."""
+        for row in rows:
+            if is_message(row.name) and row.token.startswith(TOKEN_PREFIX):
+                self.add(get_queue(row.name), row.set_ms)
+
+    def add(self, queue: str, sent_ms: int) -> None:
+        """Count a message."""
+        kind = get_type_digest(queue)
+        self._total += 1
+        self._by_queue[queue] += 1
+        self._by_type[kind] += 1
+        self._oldest_ms[queue] = min(sent_ms, self._oldest_ms.get(queue, sent_ms))
+        self._newest_ms[kind] = max(sent_ms, self._newest_ms.get(kind, sent_ms))
+
+    def has_room(self, queue: str) -> bool:
+        """Return whether a receiver may get another message. `add` never turns a refusal into a permission."""
+        if count := self._by_queue[queue]:
+            return 2 * count < QUEUE_ROOM - self._total
+        return not self.is_type_full(queue)
+
+    def is_type_full(self, queue: str) -> bool:
+        """Return whether no receiver of this one's type has room."""
+        return self._by_type[get_type_digest(queue)] >= max(1, ROOM - self._total)
+
+    def get_waiting_since_ms(self, queue: str) -> int:
+        """For a receiver without room, return the time since which it has been waiting for a delivery."""
+        return self._oldest_ms[queue] if queue in self._oldest_ms else self._newest_ms[get_type_digest(queue)]
