@@ -3,7 +3,8 @@
 import asyncio
 import functools
 import sqlite3
-from contextlib import closing
+from contextlib import closing, nullcontext
+from datetime import timedelta
 from itertools import count
 from pathlib import Path
 from types import ModuleType
@@ -108,6 +109,49 @@ async def test_late_calls_of_a_frozen_host_change_nothing(shop: ModuleType) -> N
         await stock.settle("1", sold=False)
         assert await account.book("receipt", 1000)
         assert (await stock.reserve("1", 3), await account.book("order 1", -300)) == (None, False)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("attempt_survives", [True, False])
+async def test_an_order_that_outlasts_its_reservation_is_refunded(
+    shop: ModuleType, monkeypatch: pytest.MonkeyPatch, attempt_survives: bool
+) -> None:
+    book = shop.Account.book
+
+    @functools.wraps(book)
+    async def book_slowly(self: Actor, receipt: str, cents: int) -> Any:
+        result = await book(self, receipt, cents)
+        if cents < 0:
+            await asyncio.sleep(2)
+            if not attempt_survives:
+                raise ConnectionError
+        return result
+
+    monkeypatch.setattr(shop.Account, "book", book_slowly)
+    monkeypatch.setattr(shop, "RESERVED_FOR", timedelta(seconds=1))
+    async with ActorTestCluster([shop.Account, shop.Stock, shop.Order], store=SqliteStore(shop.DATABASE)) as cluster:
+        stock, order = cluster.client.actor(shop.Stock, "tea"), cluster.client.actor(shop.Order, "1")
+        await stock.deliver(10, 100)
+        await cluster.client.actor(shop.Account, "alice").book("receipt", 1000)
+        with nullcontext() if attempt_survives else pytest.raises(ActorFailedError):
+            await order.place("alice", "tea", 3)
+        await cluster.advance(2 * shop.RESUME_MS)
+        assert (await order.place("alice", "tea", 3), await stock.deliver(0, 100)) == ("refused", 10)
+    with closing(sqlite3.connect(shop.DATABASE)) as database:
+        assert database.execute("SELECT sum(cents) FROM booking").fetchone() == (1000,)
+
+
+async def test_only_an_unsettled_reservation_expires(shop: ModuleType) -> None:
+    async with ActorTestCluster(actors=[shop.Stock]) as cluster:
+        stock = cluster.client.actor(shop.Stock, "tea")
+        await stock.deliver(10, 250)
+        await stock.reserve("abandoned", 3)
+        await stock.reserve("sold", 2)
+        await stock.settle("sold", sold=True)
+        await cluster.advance(599_000)
+        assert await stock.deliver(0, 250) == 5
+        await cluster.advance(2_000)
+        assert await stock.deliver(0, 250) == 8
 
 
 async def test_a_repeated_reservation_keeps_its_price(shop: ModuleType) -> None:
