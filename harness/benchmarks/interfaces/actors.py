@@ -1,6 +1,7 @@
 """The actors that the rows call. As a program, this is the remote host, with an echo server for the baselines."""
 
 import asyncio
+import itertools
 import random
 import sys
 from collections.abc import AsyncGenerator, Callable
@@ -130,6 +131,13 @@ class Holder[Lines](Actor):
             yield len(self.lines)
             await self.context.wait_for_change()
 
+    @method(interleave=True)
+    async def follow_changes(self) -> AsyncGenerator[int]:
+        """Yield another number after each change, because a watcher skips a result that repeats."""
+        for number in itertools.count():
+            yield number + len(self.lines)
+            await self.context.wait_for_change()
+
 
 class Worker(Actor):
     """Uses entries, reminders and messages."""
@@ -189,6 +197,13 @@ class Worker(Actor):
         refer: Callable[[type[Worker], str], Worker] = self.context.send if sends else self.context.actor
         for number in range(count):
             await refer(Worker, f"receiver-{number % receivers}").add()
+
+    @method
+    async def schedule(self, count: int, delay: timedelta | None) -> None:
+        """Change the state, and send messages to a receiver of this actor's own."""
+        self.count += 1
+        for _ in range(count):
+            await self.context.send(Worker, f"after-{self.context.actor_id}", due=delay).add()
 
 
 def _specialize(base: Any, argument: Any, name: str) -> Any:

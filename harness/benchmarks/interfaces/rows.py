@@ -6,7 +6,8 @@ import itertools
 import os
 import subprocess
 import sys
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from datetime import timedelta
 from functools import partial
 from typing import Any
 
@@ -15,7 +16,7 @@ import pydantic
 from attrs import frozen
 
 from callboard import testing
-from callboard.host import Host, OwnedKey, Router, owned, scan_entries, scan_state
+from callboard.host import Host, OwnedKey, Router, owned, resubscribe, scan_entries, scan_state
 from harness.benchmarks.interfaces.actors import (
     CARRIERS,
     HOLDERS,
@@ -336,6 +337,50 @@ async def subscribers(world: World, count: int, size: str) -> Trial:
     return Trial(publish, broadcast)
 
 
+async def _watch(world: World, name: str, count: int, size: str) -> tuple[Any, list[AsyncGenerator[int]]]:
+    """Return a remote actor with a state of this size, and its watchers, which have read their first result."""
+    router = (await world.remote("tcp")).router
+    holder, watched = router.actor(HOLDERS["dataclass"], name), router.watch(HOLDERS["dataclass"], name)
+    await holder.fill(size)
+    streams = [watched.follow_changes() for _ in range(count)]
+    world.row_stack.push_async_callback(lambda: asyncio.gather(*(each.aclose() for each in streams)))
+    await asyncio.gather(*map(anext, streams))
+    return holder, streams
+
+
+async def _publish(holder: Any, streams: list[AsyncGenerator[int]]) -> None:
+    await holder.write()
+    await asyncio.gather(*map(anext, streams))
+
+
+@rows("watch/host/{}/{}", [3000], ("100B", "1MB"))
+async def watched_host(world: World, count: int, size: str) -> Trial:
+    """What a change costs a host with a router's watchers, of which only one reads on. Baseline: one watcher."""
+    (crowded, streams), alone = await _watch(world, "crowded", count, size), await _watch(world, "alone", 1, size)
+    return Trial(partial(_publish, crowded, streams[:1]), partial(_publish, *alone))
+
+
+@rows("watch/readers/{}/{}", (1, 3000), ("100B", "1MB"))
+async def watchers(world: World, count: int, size: str) -> Trial:
+    """One change in SQLite reaches a router's watchers. Baseline: one commit, and a message for each on a socket."""
+    remote, database = await world.remote("tcp"), await world.database("sqlite")
+
+    async def broadcast() -> None:
+        await database.insert(1)
+        await remote.echo(20, count)
+
+    return Trial(partial(_publish, *await _watch(world, "watched", count, size)), broadcast)
+
+
+@rows("resubscribe/{}", ("100B", "1MB"))
+async def resubscribed(world: World, size: str) -> Trial:
+    """Each result of a router's stream, read through resubscribe. Baseline: the same stream without it."""
+    holder = await _fill(world, (await world.remote("tcp")).router, "dataclass", size)
+    count = 20 if size == "1MB" else 200
+    stream = partial(holder.stream, count)
+    return Trial(lambda: _count(resubscribe(stream)), lambda: _count(stream()), count)
+
+
 # -- entries, reminders and messages
 
 
@@ -398,6 +443,30 @@ async def message(world: World, store: str, count: int, receivers: int) -> Trial
     send = partial(client.actor(Worker, "sender").tell, count, receivers, sends=True)
     ours = partial(_deliver, count, send, client.actor(Worker, f"receiver-{receivers - 1}"))
     return Trial(ours, partial((await world.database(store)).run_jobs, count), count)
+
+
+@rows("delayed/{}/{}-from-{}", STORES, [10_000], [100])
+@rows("delayed/{}/{}-from-{}", STORES, [1], [1])
+async def delayed(world: World, store: str, count: int, senders: int) -> Trial:
+    """Each of this many actors' delayed messages, which are due when they are stored. Baseline: ordinary messages."""
+    client = (await world.host(store)).client
+    workers = [client.actor(Worker, f"scheduler-{number}") for number in range(senders)]
+
+    async def send(delay: timedelta | None) -> None:
+        await asyncio.gather(*(each.schedule(count // senders, delay) for each in workers))
+
+    last = client.actor(Worker, f"after-scheduler-{senders - 1}")
+    ours, ordinary = (partial(_deliver, count, partial(send, delay), last) for delay in (timedelta(0), None))
+    return Trial(ours, ordinary, count)
+
+
+@rows("delay/{}/beside-{}", STORES, (0, 100_000))
+async def delay(world: World, store: str, pending: int) -> Trial:
+    """A local call stores a delayed message beside this many others. Baseline: it stores an entry instead."""
+    worker, year = (await world.host(store)).client.actor(Worker, f"waiting-{pending}"), timedelta(days=365)
+    for _ in range(0, pending, 1000):
+        await worker.schedule(1000, year)
+    return Trial(partial(worker.schedule, 1, year), partial(worker.put, 1))
 
 
 @rows("reminder/{}/{}-for-{}", STORES, [100], (1, 100))
