@@ -27,6 +27,7 @@ type Suspect = Callable[[Plan, Deposit], bool]
 
 PLANS_MAX = 15
 """Of the plans in which a seeded bug can show, how many may pass before it does."""
+SWAP = {Event.SWAPPING_DEPLOY}
 DELIVERIES = {Route.CALL_FROM_MESSAGE, Route.CALL_FROM_REMINDER}
 
 
@@ -76,6 +77,11 @@ SUSPECTS: dict[str, tuple[str, Suspect]] = {
     "rollbacks_keep_messages": (
         "MessagesApplyOnce",
         lambda plan, each: is_stored_message(plan, each) and each.trouble is Trouble.TELLER_FAILS_ONCE,
+    ),
+    "delays_are_ignored": ("DelayedAreNeverEarly", lambda _, each: (each.delay_ms or 0) >= 3_000),
+    "delayed_messages_are_overlooked": (
+        "StoredDataKeepsItsMeaning",
+        lambda plan, each: is_stored_message(plan, each) and each.delay_ms == 90_000 and plan.events == SWAP,
     ),
     "messages_cannot_send_messages": ("MessagesArrive", lambda _, each: each.route is Route.MESSAGE_FROM_MESSAGE),
     "new_owner_ignores_reminders": (
