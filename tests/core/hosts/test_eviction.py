@@ -2,7 +2,7 @@
 
 import pytest
 
-from callboard.core.hosts.known_hosts import BLACKOUT_TIMEOUTS, Liveness
+from callboard.core.hosts.liveness import BLACKOUT_TIMEOUTS, Liveness
 from tests.support.leader_driver import SETTINGS, LeaderDriver, record
 
 TIMEOUT_MS = SETTINGS.failure_timeout_ms

@@ -6,9 +6,9 @@ import pytest
 from attrs import evolve
 
 from callboard.core.hosts.joins import Joins
-from callboard.core.hosts.known_hosts import BLACKOUT_TIMEOUTS
 from callboard.core.hosts.leader import INSTALL_TICKS, STORE_TAKEOVERS_MAX
 from callboard.core.hosts.leader_events import LeaderLimits, ProposalDone
+from callboard.core.hosts.liveness import BLACKOUT_TIMEOUTS
 from callboard.core.hosts.messages import SlotRun
 from callboard.core.state.commands import (
     LATEST_S,
@@ -105,7 +105,7 @@ def test_the_record_of_former_processes_is_bounded(monkeypatch: pytest.MonkeyPat
 @pytest.mark.parametrize("they_install", [True, False])
 def test_next_batch_waits_for_hosts_to_install_table(they_install: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """The leader must pace membership changes, so that hosts do not get tables faster than they can install them."""
-    monkeypatch.setattr("callboard.core.hosts.known_hosts.LAGGING_IGNORED", 2)
+    monkeypatch.setattr("callboard.core.hosts.liveness.LAGGING_IGNORED", 2)
     driver, hosts = LeaderDriver(), range(1, 7)
     for number in hosts:
         driver.hello(number, record(f"host-{number}"))

@@ -3,7 +3,8 @@
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
-from callboard.core.hosts.known_hosts import BLACKOUT_MEMBERS_MIN, BLACKOUT_TIMEOUTS, KnownHost, Liveness
+from callboard.core.hosts.known_hosts import KnownHost
+from callboard.core.hosts.liveness import BLACKOUT_MEMBERS_MIN, BLACKOUT_TIMEOUTS, Liveness
 from callboard.core.state.commands import RemoveTombstones
 from callboard.core.state.slot_records import HandoffSettings
 from tests.support.log_driver import LogDriver, python_host

@@ -7,9 +7,10 @@ from copy import deepcopy
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from callboard.core.hosts.known_hosts import Liveness, Releases
 from callboard.core.hosts.leases import NEVER_MS, overdue_after_ms
+from callboard.core.hosts.liveness import Liveness
 from callboard.core.hosts.messages import HeldSpan, Renewal, RetainedActors
+from callboard.core.hosts.releases import Releases
 from callboard.core.hosts.slot_index import Slot, SlotIndex
 from callboard.core.state.commands import RemoveTombstones
 from tests.support.log_driver import LogDriver, python_host
