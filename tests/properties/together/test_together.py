@@ -51,7 +51,7 @@ SUSPECTS: dict[str, tuple[str, Suspect]] = {
     ),
     "pending_messages_are_overlooked": (
         "StoredDataKeepsItsMeaning",
-        lambda plan, each: is_stored_message(plan, each) and Event.SWAPPING_DEPLOY in plan.events,
+        lambda plan, each: is_stored_message(plan, each) and plan.events == SWAP and not plan.is_idempotent,
     ),
     "changed_parameters_are_always_refused": (
         "HarmlessReleasesStart",
