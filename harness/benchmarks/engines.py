@@ -101,7 +101,7 @@ def _write(**note: Any) -> None:
 class ReplicaProcess(Process):
     """The process of a replica."""
 
-    def read_notes(self, name: str) -> list[Any]:
+    def read_marks(self, name: str) -> list[Any]:
         """Return the values logged under `name`.
 
         Raises:
@@ -165,7 +165,7 @@ async def _wait_for_note(group: Sequence[ReplicaProcess], name: str, since_s: fl
     found: list[Any] = []
 
     def noted() -> bool:
-        found[:] = [note for each in group for note in each.read_notes(name) if not since_s or note > since_s]
+        found[:] = [note for each in group for note in each.read_marks(name) if not since_s or note > since_s]
         return bool(found)
 
     await wait_until(noted, what=f"{name} of {', '.join(each.name for each in group)}")
@@ -174,7 +174,7 @@ async def _wait_for_note(group: Sequence[ReplicaProcess], name: str, since_s: fl
 
 async def _measure_failover(group: Sequence[ReplicaProcess]) -> float:
     newest_s = max(await _wait_for_note(group, "committed_s"))
-    leader = next(each for each in group if newest_s in each.read_notes("committed_s"))
+    leader = next(each for each in group if newest_s in each.read_marks("committed_s"))
     killed_s = time.monotonic()
     leader.kill()
     others = [each for each in group if each is not leader]

@@ -25,7 +25,7 @@ from rich.console import Console
 
 from callboard.core.state.slot_records import HandoffSettings, HostRecord
 from callboard.core.state.versions import Policy
-from callboard.host.driver import HostRunner
+from callboard.host.placement.driver import HostRunner
 from callboard.server import host_service
 from callboard.server.settings import HostServiceSettings
 from callboard.system import System

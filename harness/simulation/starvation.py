@@ -12,7 +12,7 @@ from attrs import define, field, frozen
 
 from callboard.core.state.slot_records import HandoffSettings, HostRecord
 from callboard.core.state.versions import Policy
-from callboard.host.driver import HostRunner
+from callboard.host.placement.driver import HostRunner
 from callboard.server.replica import Replica
 from callboard.server.settings import HostServiceSettings
 from callboard.system import System

@@ -15,7 +15,7 @@ from callboard.core.hosts.messages import HealthReport, Renewal
 from callboard.core.state.slot_records import HostFault, HostNamespace
 from callboard.core.state.versions import Policy
 from callboard.host import Actor, CallError, MemoryStore, OwnedKey, StoreUnavailableError, method, owned
-from callboard.host import probes as host_probes
+from callboard.host.monitoring import probes as host_probes
 from callboard.protos.generated import admin_pb2
 from callboard.server.hosts.metrics import HostNamespaceCollector
 from callboard.testing import ActorTestCluster

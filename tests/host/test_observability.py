@@ -30,7 +30,7 @@ from callboard.host import (
 from callboard.host.common.errors import GrantLostError, StaleFenceError, StoreUnavailableError, VersionConflictError
 from callboard.host.common.logs import TurnWarnings
 from callboard.host.common.stats import Histogram
-from callboard.host.health import RECENT_MS, SAMPLE_MS
+from callboard.host.monitoring.health import RECENT_MS, SAMPLE_MS
 from callboard.testing import ActorTestCluster
 from callboard.testing.virtual_time import advance, compute
 from harness.cluster.processes import HOST, PortLease

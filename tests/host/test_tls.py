@@ -84,7 +84,7 @@ async def test_workers_share_one_workload_certificate(
             for number in range(10):
                 assert [await each.client.actor(Cart, str(number)).add() for each in (first, second)] == [1, 2]
             assert first.client._invoker.stats.remote + second.client._invoker.stats.remote > 0
-        monkeypatch.setattr("callboard.host.service.check_certificate", lambda *_: None)  # as an attacker would
+        monkeypatch.setattr("callboard.host.serving.service.check_certificate", lambda *_: None)  # as an attacker would
         for name in ("billing", "billing/1", "billing/web", "web2/1", "web-1", "/web"):
             with pytest.raises(HostRefusedError, match="the certificate identifies host default/web, not"):
                 await worker(name=name).start()

@@ -3,10 +3,10 @@
 import asyncio
 from collections.abc import Awaitable, Callable
 
-from callboard.host.client.stream import ServedCall
 from callboard.host.common.errors import CallError
 from callboard.host.common.invocation import encode_failure
 from callboard.host.common.results import Sink
+from callboard.host.serving.stream import ServedCall
 from callboard.protos.generated.actors_pb2 import Failure, InvokeRequest
 
 

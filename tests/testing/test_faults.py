@@ -19,7 +19,7 @@ from callboard.host import (
     method,
     persistent,
 )
-from callboard.host.router import TableWatch
+from callboard.host.placement.router import TableWatch
 from callboard.protos.generated import admin_pb2
 from callboard.server.admin.service import SERVICE
 from callboard.testing import ActorTestCluster, settle

@@ -25,7 +25,7 @@ import pytest
 from attrs import frozen
 
 from callboard.consensus.pysyncobj_engine.identity import PROTOCOL_NAME, PROTOCOL_VERSION
-from callboard.host.client.stream import EXCHANGE
+from callboard.host.common.exchange import EXCHANGE
 from callboard.protos.generated import actors_pb2, admin_pb2, host_pb2
 from callboard.transport import Channel, Code, StatusError
 from callboard.transport.grpc_transport import GrpcTransport

@@ -12,7 +12,7 @@
 (* a caller with fewer than three addresses never changes its cluster.  A    *)
 (* longer list must name each replica separately.                            *)
 (*                                                                           *)
-(* In the code: core/hosts/replicas.py, host/service.py.                     *)
+(* In the code: core/hosts/replicas.py, host/serving/service.py.                     *)
 EXTENDS Naturals, FiniteSets, TLC
 
 CONSTANTS

@@ -12,11 +12,12 @@ from collections.abc import Iterator
 
 from callboard.host.actor.definition import ActorType
 from callboard.host.actor.turn import Turn
-from callboard.host.client.stream import CallStream, ServerCallStream
+from callboard.host.client.stream import CallStream
 from callboard.host.common.results import Sink
 from callboard.host.common.stats import TypeStats
 from callboard.host.runtime.activations.activation import Activation
 from callboard.host.runtime.reminders.delivery import ReminderDelivery
+from callboard.host.serving.stream import ServerCallStream
 from callboard.server.host_service import HostService
 from callboard.server.hosts import relay
 from callboard.server.proposer import Proposer

@@ -5,12 +5,12 @@ changing it.
 """
 
 from callboard.core.hosts.host_events import HeldGrant
-from callboard.host.cleaner import Cleaner
-from callboard.host.driver import HostRunner
-from callboard.host.membership import Membership
-from callboard.host.probes import Prober
+from callboard.host.monitoring.probes import Prober
+from callboard.host.placement.driver import HostRunner
+from callboard.host.placement.membership import Membership
 from callboard.host.runtime.reminders.queue import ReminderQueue
 from callboard.host.runtime.runtime import Runtime
+from callboard.host.storage.cleaner import Cleaner
 
 
 class HostInternals:

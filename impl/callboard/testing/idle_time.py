@@ -15,9 +15,9 @@ from attrs import define, evolve
 
 from callboard.core.hosts.connection import Connection, ConnectionEffect, ConnectionEvent
 from callboard.core.hosts.host_events import CancelTurns, HeldGrant
-from callboard.host.driver import HostRunner
 from callboard.host.host import Host
-from callboard.host.router import Router
+from callboard.host.placement.driver import HostRunner
+from callboard.host.placement.router import Router
 from callboard.server.replica import Replica
 from callboard.testing.shared_log import SharedLog
 from callboard.testing.store_link import StoreLink

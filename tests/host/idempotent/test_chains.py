@@ -21,6 +21,7 @@ from callboard.host import (
 )
 from callboard.host.client import stream
 from callboard.host.common.lost_hosts import LostHosts
+from callboard.host.serving.stream import ServedCall, ServerCallStream
 from callboard.protos.generated.actors_pb2 import InvokeRequest
 from callboard.testing import ActorTestCluster
 from callboard.testing.virtual_time import current_process
@@ -189,8 +190,8 @@ async def test_each_call_of_a_subscription_has_its_own_budget(fleet: Fleet) -> N
 async def test_losses_behind_a_host_without_notices_count_through_its_errors(
     fleet: Fleet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(stream.ServedCall, "share_lost_hosts", lambda _: LostHosts())
-    monkeypatch.setattr(stream.ServerCallStream, "_record_losses", lambda *_: None)
+    monkeypatch.setattr(ServedCall, "share_lost_hosts", lambda _: LostHosts())
+    monkeypatch.setattr(ServerCallStream, "_record_losses", lambda *_: None)
     with pytest.raises(OutcomeUnknownError, match="lost 2 hosts"):
         await call(fleet.client, nest("keyed plain plain", fleet.find_ids(3)))
     assert len(CRASHED) == 2

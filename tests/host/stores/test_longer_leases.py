@@ -20,7 +20,7 @@ from callboard.core.state.snapshot import encode_state
 from callboard.core.state.store_owners import FAILOVER, find_ownership
 from callboard.core.state.versions import Policy
 from callboard.host import MemoryStore, StoreOwnership, StoreUnavailableError
-from callboard.host.driver import HostRefusedError, HostRunner
+from callboard.host.placement.driver import HostRefusedError, HostRunner
 from callboard.host.stores.ownership import record_lease, set_ownership
 from callboard.protos.generated import admin_pb2
 from callboard.testing import ActorTestCluster

@@ -9,10 +9,10 @@ from callboard.core.state.slot_records import SlotTable
 from callboard.core.state.table_view import HostEntry, TableView, make_view
 from callboard.host import CallError, CallSettings
 from callboard.host.client.invoker import Invoker
-from callboard.host.client.stream import ServerCallStream, create_reply_buffer
 from callboard.host.common.errors import NotOwnerError, OutcomeUnknownError
 from callboard.host.common.limits import REPLY_MS
 from callboard.host.common.results import Results, Sink
+from callboard.host.serving.stream import ServerCallStream, create_reply_buffer
 from callboard.protos.generated.actors_pb2 import InvokeRequest
 from callboard.testing.virtual_time import advance, settle
 from callboard.transport import Server, ServerCall, ServerLimits, Service, Status

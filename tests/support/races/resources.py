@@ -10,10 +10,11 @@ import pytest
 
 from callboard.consensus.etcd_engine.proposer import EtcdProposer
 from callboard.consensus.pysyncobj_engine.core import Core
-from callboard.host.client.stream import CallStream, ServerCallStream
+from callboard.host.client.stream import CallStream
 from callboard.host.runtime.activations.activation import Activation
 from callboard.host.runtime.calls.early_calls import EarlyCalls
 from callboard.host.runtime.reminders.delivery import ReminderDelivery
+from callboard.host.serving.stream import ServerCallStream
 from callboard.server.host_service import HostService
 from callboard.server.hosts.relay import Relay
 from callboard.server.proposer import Proposer

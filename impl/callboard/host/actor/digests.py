@@ -16,7 +16,7 @@ from callboard.host.common.errors import KeyReusedError
 from callboard.host.common.idempotency import decode_parts
 from callboard.host.serialization.canonical import make_canonical
 from callboard.host.serialization.defaults import drop_defaults, has_defaults, is_default, list_opaque_factories
-from callboard.host.serialization.places import MISSING
+from callboard.host.serialization.paths import MISSING
 
 
 def compute_digest(called: Method, arguments: bytes, values: Mapping[str, Any] | None = None) -> bytes:

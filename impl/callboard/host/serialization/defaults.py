@@ -18,7 +18,7 @@ import msgspec
 
 from callboard.host.common import pydantic_internals
 from callboard.host.serialization.canonical import list_choices
-from callboard.host.serialization.places import MISSING, Step, has_identity, name_steps
+from callboard.host.serialization.paths import MISSING, Step, has_identity, name_steps
 from callboard.host.serialization.type_hints import ANY, COMPILED_MAX, DICTS, SCALARS, Shape, is_subclass
 
 

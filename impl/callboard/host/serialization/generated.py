@@ -11,7 +11,7 @@ import attrs
 import msgspec
 
 from callboard.host.common import pydantic_internals
-from callboard.host.serialization.places import name_steps
+from callboard.host.serialization.paths import name_steps
 from callboard.host.serialization.type_hints import COMPILED_MAX, Shape, is_subclass
 
 FIRST_TRIES = 30

@@ -14,8 +14,8 @@ import msgspec
 from callboard.host.common import pydantic_internals
 from callboard.host.serialization.changes import read_header
 from callboard.host.serialization.encoding import Payload, decode_plain, make_shallow_decoder
-from callboard.host.serialization.notes import find_unset
-from callboard.host.serialization.places import Path, Places, Step, list_columns
+from callboard.host.serialization.object_marks import find_unset
+from callboard.host.serialization.paths import Path, PathResolver, Step, list_columns
 from callboard.host.serialization.type_hints import Shape
 
 _MARK = b"\xda\x00"
@@ -56,9 +56,9 @@ def _mark(encoded: Payload, tree: _Tree) -> bytes:
 
 def apply_marks(value: Any, payload: bytes) -> Any:
     """Return the value that was decoded from `payload`, with the marked fields unset."""
-    places = Places(value)
+    resolver = PathResolver(value)
     for path, names in _find_marks(payload, ()) if _MARK in payload else ():
-        model = places.get(path)
+        model = resolver.get(path)
         while pydantic_internals.is_root_model(model):
             model = model.root
         if pydantic_internals.is_model(type(model)):  # the host's release may have another class

@@ -115,15 +115,15 @@ def make_class(library, name, fields, is_frozen):
 
 
 def check_round_trips(seeds):
-    """Return how many of the values had notes."""
-    noted = 0
+    """Return how many of the values had marks."""
+    marked = 0
     for seed in seeds:
         generator = Generator(seed)
         kind, older, value = generator.make_root()
         declared, old = Persistent(kind, 1, None), Persistent(older, 1, None)
         expected, stored = generator.describe(value, {}), declared.encode(value)
         declared.check(value, stored, b"")
-        noted += stored[1] == 0x93
+        marked += stored[1] == 0x93
 
         loaded = old.decode(stored)
         resaved, _ = old.restore_fields([old.find_unknown_fields(loaded, stored)], loaded, old.encode(loaded))
@@ -134,7 +134,7 @@ def check_round_trips(seeds):
         }
         for event, back in results.items():
             assert generator.describe(back, {}) == expected, f"seed {seed}: the value differs after {event}"
-    return noted
+    return marked
 
 
 def test_generated_values_come_back_the_same():

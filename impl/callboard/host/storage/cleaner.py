@@ -8,7 +8,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 from callboard.host.common.logs import get_logger
-from callboard.host.membership import Membership
+from callboard.host.placement.membership import Membership
 from callboard.host.runtime.transactions.receipt_clock import ReceiptClock
 from callboard.host.stores.base import StateStore
 from callboard.system import Clock

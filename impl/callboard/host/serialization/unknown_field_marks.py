@@ -1,14 +1,14 @@
-"""Preserves the notes about fields that only another release knows.
+"""Preserves the marks about fields that only another release knows.
 
-Unknown fields travel with their objects as plain values. So their notes are attached to those values as *marks*, by
+Unknown fields travel with their objects as plain values. So their marks are attached to those values, by
 subclasses that encode like the originals, and are collected wherever a save has put them.
 """
 
 from collections import defaultdict
 from typing import Any
 
-from callboard.host.serialization.notes import Notes, locate
-from callboard.host.serialization.places import MISSING, Path, Places, list_columns, walk_plain
+from callboard.host.serialization.object_marks import ObjectMarks, locate
+from callboard.host.serialization.paths import MISSING, Path, PathResolver, list_columns, walk_plain
 from callboard.host.serialization.type_hints import Shape
 
 
@@ -31,10 +31,10 @@ class _SharedDict(_Shared, dict[Any, Any]): ...
 class _SharedList(_Shared, list[Any]): ...
 
 
-def mark_foreign(plain: Any, value: Any, notes: Notes) -> None:
-    """Mark the parts of `plain` that have notes, and that `value`, which was decoded from it, lacks."""
-    known, stored = Places(value), Places(plain)
-    for names, paths in notes.unset:
+def mark_foreign(plain: Any, value: Any, marks: ObjectMarks) -> None:
+    """Mark the parts of `plain` that have marks, and that `value`, which was decoded from it, lacks."""
+    known, stored = PathResolver(value), PathResolver(plain)
+    for names, paths in marks.unset:
         for path in paths:
             model = known.get(path)
             foreign = [name for name in names if name not in getattr(type(model), "model_fields", ())]
@@ -42,7 +42,7 @@ def mark_foreign(plain: Any, value: Any, notes: Notes) -> None:
                 marked = {_UnsetName(name) if name in foreign else name: each for name, each in fields.items()}
                 fields.clear()
                 fields.update(marked)
-    for paths in notes.shared:
+    for paths in marks.shared:
         objects = [known.get(path) for path in paths]
         original = next((each for each in objects if each is not MISSING), object())
         for path, each in zip(paths, objects, strict=True):
@@ -52,21 +52,21 @@ def mark_foreign(plain: Any, value: Any, notes: Notes) -> None:
                 stored.put(path, copy)
 
 
-def collect_foreign(plain: Any, value: Any, shape: Shape, notes: Notes) -> Notes:
-    """Return a value's notes together with those that are marked in `plain`, its form with unknown fields.
+def collect_foreign(plain: Any, value: Any, shape: Shape, marks: ObjectMarks) -> ObjectMarks:
+    """Return a value's marks together with those that are marked in `plain`, its form with unknown fields.
 
     This also updates each marked copy, in case this release has changed the original.
     """
     copies = [each for _, each in walk_plain(plain) if isinstance(each, _Shared)]
     known = locate(list_columns(value, shape), {id(each.original) for each in copies}) if copies else {}
-    stored = Places(plain)
+    stored = PathResolver(plain)
     for each in copies:
         if paths := known.get(id(each.original)):
             _update(each, stored.get(paths[0]))
-    shared = {paths[0]: paths for paths in notes.shared}
+    shared = {paths[0]: paths for paths in marks.shared}
     marked: dict[int, list[Path]] = defaultdict(list)
     unset: dict[Path, set[str]] = defaultdict(set)
-    for names, paths in notes.unset:
+    for names, paths in marks.unset:
         for path in paths:
             unset[path].update(names)
     for path, part in walk_plain(plain):
@@ -80,7 +80,7 @@ def collect_foreign(plain: Any, value: Any, shape: Shape, notes: Notes) -> Notes
     grouped = defaultdict(list)
     for path, own in unset.items():
         grouped[tuple(sorted(own))].append(path)
-    return Notes(list(shared.values()), list(grouped.items()))
+    return ObjectMarks(list(shared.values()), list(grouped.items()))
 
 
 def _update(copy: Any, original: Any) -> None:

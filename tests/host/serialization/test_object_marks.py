@@ -13,9 +13,9 @@ from pydantic import BaseModel, RootModel, create_model, model_validator
 
 from callboard.host import Actor, ActorFailedError, ActorKey, entries, method, persistent
 from callboard.host.actor.state import Persistent
-from callboard.host.membership import Membership
-from callboard.host.serialization import notes
-from callboard.host.serialization.declaration import MARK, drop_notes
+from callboard.host.placement.membership import Membership
+from callboard.host.serialization import object_marks as marks
+from callboard.host.serialization.declaration import MARK, drop_marks
 from callboard.host.serialization.encoding import encode
 from callboard.testing import ActorTestCluster
 from tests.support.releases import declare, deploy, fill, read_after_move
@@ -195,12 +195,12 @@ def test_other_values_keep_the_form_that_every_release_reads(kind, value):
     ],
 )
 def test_types_that_cannot_share_are_not_searched(kind):
-    assert Persistent(kind, 1, None).codec.take_notes is None
+    assert Persistent(kind, 1, None).codec.collect_marks is None
 
 
 def test_notes_only_add_to_the_value():
     stored = Persistent(Game, 1, None).encode(start_game())
-    assert drop_notes(stored) == MARK + encode((1, start_game()))
+    assert drop_marks(stored) == MARK + encode((1, start_game()))
     with pytest.raises(msgspec.ValidationError, match="length 2"):  # as releases before 2.0 read it
         msgspec.msgpack.decode(stored[1:], type=tuple[int, msgspec.Raw])
 
@@ -369,7 +369,7 @@ def test_new_validator_that_moves_objects_links_no_strangers(caplog, monkeypatch
         def __post_init__(self):
             self.players.sort(key=lambda each: -each.score)
 
-    monkeypatch.setattr(notes, "_split_classes", set())
+    monkeypatch.setattr(marks, "_split_classes", set())
     assert reload(Game, start_game(), Ranked) == Ranked([Player(1), Player()], Player(1))
     assert "a shared object is now two" in caplog.text
 

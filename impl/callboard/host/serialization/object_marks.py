@@ -1,6 +1,6 @@
 """Records what a value's encoding leaves out: which objects are shared, and which pydantic fields are unset.
 
-The encoding stays complete, with a copy of a shared object in each place and a value for each unset field. The *notes*
+The encoding stays complete, with a copy of a shared object in each place and a value for each unset field. The *marks*
 beside it only list paths. So checks, `upgrade` and tools can ignore them, and a release that lacks one of the places
 still finds all data.
 """
@@ -16,11 +16,11 @@ import msgspec
 from callboard.host.common import pydantic_internals
 from callboard.host.common.logs import get_logger
 from callboard.host.serialization.encoding import Payload, decode_plain, encode
-from callboard.host.serialization.places import (
+from callboard.host.serialization.paths import (
     MISSING,
     Column,
     Path,
-    Places,
+    PathResolver,
     format_path,
     has_identity,
     has_optional_fields,
@@ -33,8 +33,8 @@ from callboard.host.serialization.type_hints import Shape, list_init_variables
 log = get_logger(__name__)
 
 
-class Notes(msgspec.Struct, omit_defaults=True):
-    """The stored form of the notes."""
+class ObjectMarks(msgspec.Struct, omit_defaults=True):
+    """The stored form of the marks."""
 
     shared: list[list[Path]] = []
     """All paths of each object that has several. The parts of such an object are listed too."""
@@ -42,28 +42,28 @@ class Notes(msgspec.Struct, omit_defaults=True):
     """Names of fields, and the models in which these are unset."""
 
     def encode(self) -> bytes:
-        """Return the encoding, which is empty if there is nothing to note."""
+        """Return the encoding, which is empty if there is nothing to mark."""
         return encode(self) if self.shared or self.unset else b""
 
 
-decode_notes = msgspec.msgpack.Decoder(Notes).decode
+decode_marks = msgspec.msgpack.Decoder(ObjectMarks).decode
 
 
 # -- saving --------------------------------------------------------------------------------------------------------
 
 
-def make_note_taker(shape: Shape) -> Callable[[Any], bytes] | None:
-    """Return a function that encodes the notes of a value without cycles, or None if no value can need any."""
+def make_mark_collector(shape: Shape) -> Callable[[Any], bytes] | None:
+    """Return a function that encodes the marks of a value without cycles, or None if no value can need any."""
     shares, has_models = may_share(shape), _has_models(shape)
 
-    def take_notes(value: Any) -> bytes:
+    def collect_marks(value: Any) -> bytes:
         columns = list_columns(value, shape)
-        return Notes(_find_shared(columns) if shares else [], find_unset(columns) if has_models else []).encode()
+        return ObjectMarks(_find_shared(columns) if shares else [], find_unset(columns) if has_models else []).encode()
 
     if shares or not has_optional_fields(shape.kind) or any(map(_has_models, shape.parts.values())):
-        return take_notes if shares or has_models else None
-    # Only the root needs notes, so they depend on nothing but its set fields.
-    return lambda value: _note_root(shape.kind, frozenset(getattr(value, "model_fields_set", ())))
+        return collect_marks if shares or has_models else None
+    # Only the root needs marks, so they depend on nothing but its set fields.
+    return lambda value: _mark_root(shape.kind, frozenset(getattr(value, "model_fields_set", ())))
 
 
 def _has_models(shape: Shape) -> bool:
@@ -71,9 +71,9 @@ def _has_models(shape: Shape) -> bool:
 
 
 @lru_cache(maxsize=1000)
-def _note_root(model: Any, given: frozenset[str]) -> bytes:
+def _mark_root(model: Any, given: frozenset[str]) -> bytes:
     unset = _list_fields(model) - given
-    return Notes(unset=[(tuple(sorted(unset)), [()])] if unset else []).encode()
+    return ObjectMarks(unset=[(tuple(sorted(unset)), [()])] if unset else []).encode()
 
 
 def _find_shared(columns: list[Column]) -> list[list[Path]]:
@@ -96,7 +96,7 @@ def locate(columns: list[Column], addresses: Collection[int]) -> dict[int, list[
 
 
 def find_unset(columns: list[Column]) -> list[tuple[tuple[str, ...], list[Path]]]:
-    """Return the unset fields of a value, in the form of `Notes.unset`."""
+    """Return the unset fields of a value, in the form of `ObjectMarks.unset`."""
     found = defaultdict(list)
     for column in columns:
         if names := _list_fields(column.kind):
@@ -115,43 +115,43 @@ def _list_fields(kind: Any) -> frozenset[str]:
 # -- loading -------------------------------------------------------------------------------------------------------
 
 
-def apply_notes(value: Any, payload: Payload, notes: Notes) -> Any:
+def apply_marks(value: Any, payload: Payload, marks: ObjectMarks) -> Any:
     """Return the value that was decoded from `payload`, with its shared objects and unset fields."""
-    places = Places(value)
-    if notes.shared:
-        linker = _Linker(places, payload)
-        groups = sorted(notes.shared, key=lambda paths: len(paths[0]))  # an outer link settles the inner ones
-        if _run_hooks_again(places, linker.link(groups)):
+    resolver = PathResolver(value)
+    if marks.shared:
+        linker = _Linker(resolver, payload)
+        groups = sorted(marks.shared, key=lambda paths: len(paths[0]))  # an outer link settles the inner ones
+        if _run_hooks_again(resolver, linker.link(groups)):
             linker.link(groups)  # a hook may have copied a collection
-    for names, paths in notes.unset:
+    for names, paths in marks.unset:
         for path in paths:
-            if pydantic_internals.is_model(type(model := places.get(path))):
+            if pydantic_internals.is_model(type(model := resolver.get(path))):
                 pydantic_internals.get_fields_set(model).difference_update(names)
-    return places.root
+    return resolver.root
 
 
 class _Linker:
     """Replaces the copies of each shared object by one of them."""
 
-    def __init__(self, places: Places, payload: Payload) -> None:
-        self._places = places
+    def __init__(self, resolver: PathResolver, payload: Payload) -> None:
+        self._resolver = resolver
         self._payload = payload
 
     @cached_property
-    def _stored(self) -> Places:
-        return Places(decode_plain(self._payload))
+    def _stored(self) -> PathResolver:
+        return PathResolver(decode_plain(self._payload))
 
     def link(self, groups: list[list[Path]]) -> list[Path]:
         """Link the paths of each group, and return those that got another object."""
         replaced = []
         for paths in groups:
-            copies = {path: each for path in paths if has_identity((each := self._places.get(path)).__class__)}
+            copies = {path: each for path in paths if has_identity((each := self._resolver.get(path)).__class__)}
             if len({*map(id, copies.values())}) > 1:
                 for path, original in self._choose_originals(copies).items():
                     if copies[path] is not original:
-                        self._places.put(path, original)
+                        self._resolver.put(path, original)
                         replaced.append(path)
-        self._places.rebuild()
+        self._resolver.rebuild()
         return replaced
 
     def _choose_originals(self, copies: dict[Path, Any]) -> dict[Path, Any]:
@@ -198,7 +198,7 @@ def _warn_of_split(kind: type, one: Path, other: Path) -> None:
         log.warning(text, of_class=kind.__qualname__, one=format_path(one), other=format_path(other))
 
 
-def _run_hooks_again(places: Places, replaced: list[Path]) -> bool:
+def _run_hooks_again(resolver: PathResolver, replaced: list[Path]) -> bool:
     """Run `__post_init__` and its like for the objects around the replaced copies, innermost first.
 
     Such a hook may have put a copy into a private index, through which writes would be lost. It runs on its own result
@@ -208,7 +208,7 @@ def _run_hooks_again(places: Places, replaced: list[Path]) -> bool:
         Whether there were any hooks.
     """
     outer = dict.fromkeys(path[:length] for path in replaced for length in range(len(path)))
-    objects = {id(each): each for each in map(places.get, sorted(outer, key=len, reverse=True))}
+    objects = {id(each): each for each in map(resolver.get, sorted(outer, key=len, reverse=True))}
     hooks = [hook for each in objects.values() for hook in _list_hooks(each)]
     for hook in hooks:
         hook()
@@ -240,15 +240,15 @@ def _clear_caches(value: Any) -> None:
 # -- upgrading -----------------------------------------------------------------------------------------------------
 
 
-def follow_upgrade(notes: Notes, payload: Payload, upgrade: Callable[[Any], Any]) -> tuple[Any, Notes]:
-    """Return the result of `upgrade` for the plain form of `payload`, and the notes that hold for that result.
+def follow_upgrade(marks: ObjectMarks, payload: Payload, upgrade: Callable[[Any], Any]) -> tuple[Any, ObjectMarks]:
+    """Return the result of `upgrade` for the plain form of `payload`, and the marks that hold for that result.
 
-    `upgrade` gets copies, because it would convert a shared object twice. A note moves with its dict or list. If the
-    result does not have that object, the note stays at its path.
+    `upgrade` gets copies, because it would convert a shared object twice. A mark moves with its dict or list. If the
+    result does not have that object, the mark stays at its path.
     """
-    given = Places(decode_plain(payload))
-    noted = chain(*notes.shared, *(paths for _, paths in notes.unset))
-    objects = {path: given.get(path) for path in noted}
+    given = PathResolver(decode_plain(payload))
+    marked = chain(*marks.shared, *(paths for _, paths in marks.unset))
+    objects = {path: given.get(path) for path in marked}
     result = upgrade(given.root)
     found = defaultdict(list)
     for path, each in walk_plain(result):
@@ -258,10 +258,10 @@ def follow_upgrade(notes: Notes, payload: Payload, upgrade: Callable[[Any], Any]
         suffix = (None,) if path[-1:] == (None,) else ()
         return [(*each, *suffix) for each in found.get(id(objects[path]), ())] or [path]
 
-    before, after, unset = Places(decode_plain(payload)), Places(result), []
-    for names, paths in notes.unset:
+    before, after, unset = PathResolver(decode_plain(payload)), PathResolver(result), []
+    for names, paths in marks.unset:
         for old in paths:
             for new in follow(old):  # a field that `upgrade` has changed is set
                 kept = tuple(name for name in names if before.get((*old, name)) == after.get((*new, name)))
                 unset.append((kept, [new]))
-    return result, Notes([[new for old in paths for new in follow(old)] for paths in notes.shared], unset)
+    return result, ObjectMarks([[new for old in paths for new in follow(old)] for paths in marks.shared], unset)

@@ -19,7 +19,7 @@ from callboard.core.state.slot_records import HostFault
 from callboard.host.common.limits import Stats
 from callboard.host.common.logs import get_logger
 from callboard.host.common.stats import CallStats
-from callboard.host.health import Health
+from callboard.host.monitoring.health import Health
 from callboard.host.runtime.owned.supervisor import KeySupervisor
 from callboard.host.runtime.turns.blocks import TurnBlocks
 from callboard.host.settings import PORT_RETRY_S, parse_port_range

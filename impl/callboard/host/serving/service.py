@@ -20,14 +20,15 @@ from google.protobuf.message import DecodeError
 from callboard.core.state.table_view import HostEntry
 from callboard.host.client import tracing
 from callboard.host.client.invoker import Invoker
-from callboard.host.client.stream import ServedCall, ServerCallStream, compute_message_limit, create_reply_buffer
 from callboard.host.common.errors import CallError, NotOwnerError, NotServedError, OutcomeUnknownError
+from callboard.host.common.exchange import compute_message_limit
 from callboard.host.common.invocation import NO_CHAIN, Chain, Invocation, encode_failure
 from callboard.host.common.limits import compute_reply_margin_ms, shorten_for_drift
 from callboard.host.common.logs import get_logger
-from callboard.host.health import Health
-from callboard.host.membership import Membership
+from callboard.host.monitoring.health import Health
+from callboard.host.placement.membership import Membership
 from callboard.host.runtime.calls.dispatcher import Dispatcher, PendingCall
+from callboard.host.serving.stream import ServedCall, ServerCallStream, create_reply_buffer
 from callboard.host.settings import (
     CALLERS,
     PORT_RETRY_S,

@@ -7,7 +7,7 @@ from callboard.core.state.slot_records import HostFault, describe_fault
 from callboard.host.client.pool import ConnectionPool
 from callboard.host.common.errors import StoreTakenError
 from callboard.host.common.limits import Stats
-from callboard.host.membership import Membership
+from callboard.host.placement.membership import Membership
 from callboard.host.runtime.activations.activation import NAMED_MAX, Activation
 from callboard.host.runtime.load.stalls import Stalls, get_loop_stalls, list_recent_stalls
 from callboard.host.settings import Endpoint

@@ -7,7 +7,7 @@ A path is a sequence of steps that follows the encoding:
     int, below 0    a member of a set, in the order of `_spell`
     None            the root of a `RootModel`
 
-`list_columns` finds the paths of a value's objects, and `Places` finds the object at a path.
+`list_columns` finds the paths of a value's objects, and `PathResolver` finds the object at a path.
 """
 
 from collections import defaultdict, deque
@@ -249,7 +249,7 @@ def format_path(path: Path) -> str:
 
 
 @define(eq=False)
-class Places:
+class PathResolver:
     """Reads and replaces the parts of a value, or reads those of its plain form.
 
     Another release may have written the paths, so any of them may be missing.

@@ -17,8 +17,8 @@ from callboard.core.state.tracing import TraceSink
 from callboard.core.state.versions import Policy
 from callboard.host.client.invoker import NOT_STARTED
 from callboard.host.common.logs import get_logger
-from callboard.host.driver import HostRunner
-from callboard.host.router import WATCH_SILENCE_S, TableWatch
+from callboard.host.placement.driver import HostRunner
+from callboard.host.placement.router import WATCH_SILENCE_S, TableWatch
 from callboard.host.stores.base import StateStore
 from callboard.protos.generated import host_pb2
 from callboard.system import System

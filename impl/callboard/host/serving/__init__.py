@@ -1,0 +1,1 @@
+"""The host's RPC server, which accepts calls from other processes."""

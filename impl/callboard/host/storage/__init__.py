@@ -1,0 +1,1 @@
+"""Uses of the state store beside turns: scans, the cleanup, and the format for older hosts."""
