@@ -35,7 +35,7 @@ def draw(seed: int) -> Schedule:
     schedule = Schedule(
         name, seed, DURATION_S, (), engine=engine, replicas=replicas, hosts=hosts, policy=policy, store=store
     )
-    schedule = evolve(schedule, workloads=NAMES)
+    schedule = evolve(schedule, workloads=NAMES, has_cleanup=policy is Policy.EXCLUSIVE)
     first = _draw_failover(schedule)
     lanes = {lane for each in NEMESES.values() for lane in each.generate if lane != "etcd" or engine == "etcd"}
     later = (each for lane in sorted(lanes) for each in _draw_lane(schedule, lane, first.duration_s + SLACK_S))

@@ -58,6 +58,7 @@ DEFAULT = Schedule(
     require=(*HEADLINE, "failover"),
     has_short_log=True,
     workloads=NAMES,
+    has_cleanup=True,
 )
 SCENARIOS = (
     Schedule(
@@ -249,6 +250,7 @@ SCENARIOS = (
         "are under way: each takes effect once",
         store="postgres",
         workloads=NAMES,
+        has_cleanup=True,
     ),
     Schedule(
         "postgres-outages",
@@ -447,6 +449,15 @@ CONTROLS = (
         )
     ),
     evolve(control("periods_count_from_the_delivery", ("reminders",), 5), workloads=("reminders",), finding="drifted"),
+    evolve(
+        control("activations_outlive_deletions", ("sessions",), 8), workloads=("sessions",), finding="later deletion"
+    ),
+    evolve(
+        control("cleanup_removes_stored_state", ("sessions",), 15),
+        workloads=("sessions",),
+        has_cleanup=True,
+        finding="has lost",
+    ),
     control("saves_are_dropped", ("saves",), 2),
     *(
         evolve(

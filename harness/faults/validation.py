@@ -51,6 +51,10 @@ def _check_cluster(schedule: Schedule) -> None:
         raise ValueError(f"{given} does not apply to policy barrier, whose sidecars run no actors")
     for name in schedule.workloads:
         _check_choice("workloads", name, NAMES)
+    if schedule.has_cleanup and (
+        schedule.web_server or "sessions" not in list_checkers(schedule.policy, schedule.workloads)
+    ):
+        raise ValueError("has_cleanup needs policy exclusive and the workload sessions, and excludes web_server")
     if schedule.application:
         if schedule.workloads or not accepts_application(schedule):
             raise ValueError("application needs policy exclusive and empty workloads, and excludes web_server and bug")

@@ -35,8 +35,8 @@ from harness.simulation.workloads.callers import PLANNED_ERRORS, Caller
 from harness.simulation.workloads.operators import Operator
 from harness.simulation.workloads.owned_keys import check_keys_run
 from harness.simulation.workloads.standard import StandardWorld
+from harness.workloads.base import CLOCK_SET
 from harness.workloads.catalog import select_workloads
-from harness.workloads.reminders import CLOCK_SET
 
 START_S = 2.0
 """Warm-up time before the fault phase."""

@@ -2,7 +2,7 @@
 
 import asyncio
 from abc import abstractmethod
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import AbstractContextManager, nullcontext
 from copy import copy
 from itertools import chain, islice
@@ -22,6 +22,8 @@ type Call = Callable[[str], Awaitable[Any]]
 """Makes a call. Its argument is a token that identifies the operation."""
 STREAM = "stream"
 """The argument of an operation that reads a stream."""
+CLOCK_SET = "clock_set"
+"""The note of a run in which wall clocks jump, which moves due times."""
 SHOWN_MAX = 10
 
 
@@ -106,6 +108,14 @@ class RecordedWorkload(Workload):
     async def record(self, function: str, key: str, call: Call, argument: Any = None) -> Operation:
         """Make a call as an operation of the history, and return that. A failure of the call is its outcome."""
         return await self.suite.record_operation(self, function, key, argument, call)
+
+    async def poll(self) -> AsyncIterator[None]:
+        """Yield repeatedly for `settle_s`. `finish` leaves this loop when no work is under way any more."""
+        clock = asyncio.get_running_loop()
+        until_s = clock.time() + self.suite.settle_s
+        while clock.time() < until_s:
+            yield
+            await asyncio.sleep(0.2)
 
     @classmethod
     def report(cls, rule: str, text: str) -> None:

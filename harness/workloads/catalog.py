@@ -10,10 +10,11 @@ from harness.checkers.verdict import CheckResult
 from harness.workloads.base import RecordedWorkload
 from harness.workloads.idempotent_calls import IdempotentCalls
 from harness.workloads.reminders import Reminders
+from harness.workloads.sessions import Sessions
 from harness.workloads.tickets import Tickets
 from harness.workloads.transfers import Transfers
 
-WORKLOADS: tuple[type[RecordedWorkload], ...] = (Tickets, Reminders, Transfers, IdempotentCalls)
+WORKLOADS: tuple[type[RecordedWorkload], ...] = (Tickets, Reminders, Sessions, Transfers, IdempotentCalls)
 NAMES = tuple(each.name for each in WORKLOADS)
 
 

@@ -9,11 +9,9 @@ from callboard.core.state.versions import Policy
 from callboard.host import Actor, ReminderQuery, method
 from harness.checkers.history import History, Outcome
 from harness.checkers.violation import PropertyViolation
-from harness.workloads.base import RecordedWorkload, Suite
+from harness.workloads.base import CLOCK_SET, RecordedWorkload, Suite
 
 BEAT_MS = 300
-CLOCK_SET = "clock_set"
-"""The note of a run in which wall clocks jump, which moves due times."""
 
 
 class Alarm(Actor):
@@ -91,14 +89,11 @@ class Reminders(RecordedWorkload):
 
     async def finish(self) -> None:
         """Wait until only periodic reminders are stored, and record the names of any others."""
-        clock = asyncio.get_running_loop()
-        until_s = clock.time() + self.suite.settle_s
-        while True:
+        async for _ in self.poll():
             stored = await self.store.list_reminders(ReminderQuery(self.namespace, Alarm.__name__, limit=1000))
-            if not (names := [each.name for each in stored if each.name != "beat"]) or clock.time() > until_s:
-                self.note("reminders_left", names=names)
-                return
-            await asyncio.sleep(0.2)
+            if not (names := [each.name for each in stored if each.name != "beat"]):
+                break
+        self.note("reminders_left", names=names)
 
     @staticmethod
     def count(history: History) -> dict[str, int]:

@@ -4,7 +4,6 @@ The accounts keep no receipts, so a repeated message creates money. Their lists 
 statement, which has the latest transfers both as entries and in the state.
 """
 
-import asyncio
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
@@ -103,19 +102,14 @@ class Transfers(RecordedWorkload):
 
     async def finish(self) -> None:
         """Record the books, once no message is under way."""
-        clock, books = asyncio.get_running_loop(), dict[str, Book]()
-        until_s = clock.time() + self.suite.settle_s
-        while clock.time() < until_s:
-            earlier = books
+        books: dict[str, Book] = {}
+        async for _ in self.poll():
             with suppress(CallError):
-                books = {name: await self._read_book(name) for name in ACCOUNTS}
+                earlier, books = books, {name: await self._read_book(name) for name in ACCOUNTS}
                 sent = sum(len(ids) for book in books.values() for ids in book.sent.values())
                 received = sum(len(ids) for book in books.values() for ids in book.received.values())
-                if (
-                    received >= sent and books == earlier
-                ):  # one round of reads is not a snapshot, but two equal ones are
+                if received >= sent and books == earlier:  # one round of reads is no snapshot, but two equal ones are
                     break
-            await asyncio.sleep(0.2)
         self.note("books", books={name: asdict(book) for name, book in books.items()})
 
     @staticmethod
