@@ -120,9 +120,9 @@ class Reminders(RecordedWorkload):
         sets = (each for each in history.operations if each.function == "remind" and each.outcome is not Outcome.FAIL)
         newest = {each.argument: each for each in sets}
         for left in (note.fields["names"] for note in history.iter_notes("reminders_left")):
-            for name, each in newest.items():
+            for name, call in newest.items():
                 if name in left:
                     if has_steady_clocks:
-                        yield violation(f"{name} of {each.key} was due long ago, and is still in the store")
-                elif each.outcome is Outcome.OK and str(each.number) not in first_ms and name not in forgets:
-                    yield violation(f"{name} of {each.key} was acknowledged, and is neither delivered nor in the store")
+                        yield violation(f"{name} of {call.key} was due long ago, and is still in the store")
+                elif call.outcome is Outcome.OK and str(call.number) not in first_ms and name not in forgets:
+                    yield violation(f"{name} of {call.key} was acknowledged, and is neither delivered nor in the store")

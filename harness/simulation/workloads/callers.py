@@ -2,6 +2,7 @@
 
 import asyncio
 import re
+from collections.abc import Awaitable, Callable
 from functools import partial
 from random import Random
 from typing import Any
@@ -40,7 +41,8 @@ class Caller:
 
     async def step(self, _number: int) -> None:
         """Make a random call."""
-        (call,) = self.random.choices([self.append, self.read, self._write, self._pass_on], [42, 8, 14, 10])
+        calls: list[Callable[[str], Awaitable[object]]] = [self.append, self.read, self._write, self._pass_on]
+        (call,) = self.random.choices(calls, [42, 8, 14, 10])
         await call(str(self.random.randrange(self.world.plan.actors)))
 
     def _is_long(self) -> bool:
