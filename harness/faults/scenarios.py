@@ -246,8 +246,8 @@ SCENARIOS = (
             on("hosts", "kill", "h1", 20, 4),
             on("network", "store_outage", "h2", 30, 5, mode="late_writes"),
         ),
-        "Toxiproxy cuts the connections to PostgreSQL, and hosts move and crash, while messages and idempotent calls "
-        "are under way: each takes effect once",
+        "Toxiproxy cuts the connections to PostgreSQL, and hosts move and crash, while messages, delayed messages "
+        "and idempotent calls are under way: each takes effect once",
         store="postgres",
         workloads=NAMES,
         has_cleanup=True,
@@ -458,6 +458,7 @@ CONTROLS = (
         has_cleanup=True,
         finding="has lost",
     ),
+    evolve(control("delays_are_ignored", ("delayed_messages",), 2), workloads=("delayed_messages",), finding="early"),
     control("saves_are_dropped", ("saves",), 2),
     *(
         evolve(

@@ -43,6 +43,8 @@ class Suite:
     """How many actors of each type to call."""
     settle_s: float = 30.0
     """How long `finish` may wait for reminders and messages."""
+    clock_error_ppm: int = 0
+    """How far the rate of a host's wall clock may differ from the true one."""
 
     def record_turn(self, actor: Actor, what: str, token: str = "") -> AbstractContextManager[object]:  # noqa: ARG002
         """Return a context for a turn's code, which the simulator compares with the host's grants and other turns."""

@@ -8,13 +8,21 @@ from harness.checkers import activations, calls, effects, linearizability, model
 from harness.checkers.history import History
 from harness.checkers.verdict import CheckResult
 from harness.workloads.base import RecordedWorkload
+from harness.workloads.delayed_messages import DelayedMessages
 from harness.workloads.idempotent_calls import IdempotentCalls
 from harness.workloads.reminders import Reminders
 from harness.workloads.sessions import Sessions
 from harness.workloads.tickets import Tickets
 from harness.workloads.transfers import Transfers
 
-WORKLOADS: tuple[type[RecordedWorkload], ...] = (Tickets, Reminders, Sessions, Transfers, IdempotentCalls)
+WORKLOADS: tuple[type[RecordedWorkload], ...] = (
+    Tickets,
+    Reminders,
+    Sessions,
+    Transfers,
+    DelayedMessages,
+    IdempotentCalls,
+)
 NAMES = tuple(each.name for each in WORKLOADS)
 
 

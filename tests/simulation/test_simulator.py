@@ -8,14 +8,18 @@ from pathlib import Path
 import pytest
 from attrs import evolve
 
+from callboard.host import OwnedKey
 from callboard.testing.shared_log import LogTimes
 from harness.seeded_bugs import BUGS, inject_bug
 from harness.simulation.campaign import run_seed
+from harness.simulation.environment.hosts import HostProcess
 from harness.simulation.environment.perturbations import Perturbation
+from harness.simulation.environment.world import World
 from harness.simulation.monitors.retries import Waste
 from harness.simulation.plan import KINDS, PLANNED, SIDECAR_KINDS, Fault, Plan, QuietKind, draw
 from harness.simulation.run import run_plan
 from harness.simulation.shrink import shrink
+from harness.simulation.workloads import owned_keys
 from tests.support.plans import SEEDS_MAX, SMALL
 
 pytestmark = pytest.mark.simulated
@@ -35,10 +39,30 @@ def test_simulated_run_violates_no_property(seed: int) -> None:
 
 
 @pytest.mark.slow
-def test_cleanup_after_an_expired_lease_is_not_a_second_owner() -> None:
+def test_cleanup_after_an_expired_lease_is_not_a_second_owner(monkeypatch: pytest.MonkeyPatch) -> None:
     """A host wakes from a long pause, cancels an owned function, and gets a new lease before that has returned."""
-    result = run_plan(evolve(draw(982), workloads=()))
-    assert not result.violated, result.text
+    monkeypatch.setattr(owned_keys, "CLEANUP_MS", 550)
+    check_start, overlaps = owned_keys._check_start, list[str]()
+
+    def observe_start(world: World, process: HostProcess, key: OwnedKey) -> None:
+        first, ends = world.lives[0], world.recorder.history().iter_notes("ended")
+        expired_ns = [each.at_ns for each in ends if each.fields["reason"] == "lease"]
+        is_cleaning_up = any(world.now_ns() < each + 550_000_000 for each in expired_ns)
+        if process is not first and is_cleaning_up and first.lease_remaining_ms():
+            overlaps.append(key.name)
+        check_start(world, process, key)
+
+    monkeypatch.setattr(owned_keys, "_check_start", observe_start)
+    plan = evolve(
+        SMALL, hosts=1, duration_ms=3500, workloads=(), handoff=evolve(SMALL.handoff, failure_timeout_ms=6000)
+    )
+    for paused_ms in (2600, *range(2200, 2900, 25)):  # the order of the new lease and the next owner's start varies
+        faults = (Fault(500, "freeze_host", 0, 0, paused_ms), Fault(600, "join"), Fault(600, "join"))
+        result = run_plan(evolve(plan, think_ms=(1000, 3000), faults=faults))
+        assert not result.violated, result.text
+        if overlaps:
+            return
+    pytest.fail("no key started elsewhere during such a cleanup")
 
 
 @pytest.mark.slow

@@ -53,7 +53,7 @@ class StandardWorld(World):
     @cached_property
     def workloads(self) -> list[RecordedWorkload]:
         """The workloads of the plan."""
-        suite = SimulatedSuite(self.recorder, self.plan.actors, world=self)
+        suite = SimulatedSuite(self.recorder, self.plan.actors, clock_error_ppm=self.plan.clock_error_ppm, world=self)
         workloads = [kind(suite) for kind in select_workloads(self.plan.workloads, self.plan.policy)]
         for workload in workloads:
             workload.store, workload.namespace = self.store, self.plan.namespace

@@ -11,6 +11,7 @@ from harness.cluster.processes import REPOSITORY
 from harness.seeded_bugs import BUGS, inject_bug
 from harness.workloads.base import RecordedWorkload
 from harness.workloads.catalog import WORKLOADS
+from harness.workloads.delayed_messages import DelayedMessages
 from harness.workloads.sessions import Sessions
 from tests.support.claims import catching
 
@@ -26,6 +27,7 @@ async def test_workload_passes_under_check_workload(workload: type[RecordedWorkl
     ("bug", "finding", "workload"),
     [
         catching("activations_outlive_deletions", "DeletionIsFinal", Sessions),
+        catching("delays_are_ignored", "DelayedAreNeverEarly", DelayedMessages),
     ],
 )
 async def test_seeded_bug_is_found(bug: str, finding: str, workload: type[RecordedWorkload]) -> None:
