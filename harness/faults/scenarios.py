@@ -462,7 +462,12 @@ CONTROLS = (
     control("saves_are_dropped", ("saves",), 2),
     *(
         evolve(
-            control(f"{kind}_reply_before_commit", ("tickets",), 6, on("network", "store_outage", "all", 1, 4)),
+            control(
+                f"{kind}_reply_before_commit",
+                ("tickets",),
+                16,
+                *(on("network", "store_outage", "all", at_s, 1) for at_s in (1, 7, 13)),
+            ),
             store="postgres",
             finding="Turnstile/",
         )

@@ -5,7 +5,7 @@ from abc import abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import AbstractContextManager, nullcontext
 from copy import copy
-from itertools import chain, islice
+from itertools import chain
 from random import Random
 from typing import Any, ClassVar
 
@@ -144,8 +144,8 @@ class RecordedWorkload(Workload):
         notes = (note.fields for note in history.iter_notes("violation"))
         reported = (PropertyViolation(each["rule"], each["text"]) for each in notes if each["workload"] == cls.name)
         counts = cls.count(history)
-        if found := tuple(map(str, islice(chain(reported, cls.find_violations(history, policy)), SHOWN_MAX))):
-            return CheckResult(cls.name, Verdict.INVALID, found, counts)
+        if found := tuple(dict.fromkeys(map(str, chain(reported, cls.find_violations(history, policy))))):
+            return CheckResult(cls.name, Verdict.INVALID, found[:SHOWN_MAX], counts)
         if lacking := tuple(f"the count {name!r} is 0" for name in cls.required_counts if not counts[name]):
             return CheckResult(cls.name, Verdict.NOT_EXERCISED, lacking, counts)
         return CheckResult(cls.name, Verdict.VALID, (), counts)

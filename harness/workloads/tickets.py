@@ -91,6 +91,7 @@ class Tickets(RecordedWorkload):
     name = "tickets"
     meaning = "streamed, batched and pipelined results are stored first"
     actors = (Dispenser, Turnstile, PipelinedTurnstile)
+    callers = 6
     think_factor = 4
     required_counts = ("seen", "batched", "pipelined")
 
