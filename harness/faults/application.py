@@ -31,7 +31,11 @@ def add_application(schedules: Iterable[Schedule], reference: str) -> list[Sched
     """
     reference = os.path.abspath(os.path.expanduser(reference))  # noqa: PTH100, PTH111 - it is not only a path
     # The suite's workloads have actor types such as Account, which applications are likely to have too.
-    found = [evolve(each, application=reference, workloads=()) for each in schedules if accepts_application(each)]
+    found = [
+        evolve(each, application=reference, workloads=(), has_cleanup=False)
+        for each in schedules
+        if accepts_application(each)
+    ]
     if not found:
         raise ValueError("an application needs a schedule with policy exclusive, and without web_server and bug")
     check_loads(reference)
