@@ -25,7 +25,7 @@ from callboard.host.common.logs import get_logger
 from callboard.host.runtime.activations.activation import Activation
 from callboard.host.runtime.reminders.backlog import Backlog
 from callboard.host.runtime.reminders.fast_clocks import FastClockSearch
-from callboard.host.runtime.reminders.steady_clock import SteadyClock
+from callboard.host.runtime.reminders.steady_clock import STEP_MS, SteadyClock
 from callboard.host.runtime.transactions.committer import Committer
 from callboard.host.runtime.transactions.delays import AHEAD_MS, Delays, Waiting
 from callboard.host.runtime.transactions.savepoints import Savepoint
@@ -66,6 +66,8 @@ class _Batch:
     entries: dict[bytes, bytes | None] = field(init=False, factory=dict)
     waiting_since_ms: int | None = field(init=False, default=None)
     """If messages stay parked, the shortest wait of their receivers began at this time."""
+    postponed_ms: int = field(init=False, default=NEVER)
+    """The earliest of the times to which `take_due` has postponed messages."""
 
     async def take_parked(self, page: dict[bytes, bytes]) -> None:
         """Send the parked messages whose receivers have room, beginning with the first `PROBE` entries."""
@@ -88,7 +90,13 @@ class _Batch:
         """Send or park scheduled messages. None overtakes a parked one, whose receiver has no room by now."""
         for entry, stored in page.items():
             row = delayed.decode_entry(self._committer.key, entry, stored)
-            if not self._try_sending(entry, row):
+            jump_ms = delayed.decode_jump_ms(stored)
+            # The jump was right, as far as the time now shows. It would have shortened the delay by its whole size.
+            if jump_ms and row.set_ms - AHEAD_MS <= self._now_ms - jump_ms < row.due_at_ms:
+                later, value = delayed.follow_jump(entry, stored)
+                self.entries |= {entry: None, later: value}
+                self.postponed_ms = min(self.postponed_ms, row.due_at_ms + jump_ms)
+            elif not self._try_sending(entry, row):
                 self.entries |= {entry: None, delayed.name_parked(entry, row.name): stored}
 
     def _try_sending(self, entry: bytes, row: Reminder) -> bool:
@@ -138,6 +146,9 @@ class Alarms:
         due_ms = max(1, set_ms - delay // -_MILLISECOND)  # rounded up
         if due_ms > _LAST_MS + 1:
             raise ValueError(f"due: {due} ends after the year 9999")
+        jump_ms = self._clock.clock.wall_ms() - set_ms if set_ms else 0
+        if jump_ms > STEP_MS:  # the steady clock still ignores this jump
+            row = evolve(row, period_ms=jump_ms)
         delays = activation.transaction.committer.delays or await self._load(activation)
         if delays.stored.number >= delayed.DELAYED_PER_ACTOR_MAX and not exempt:
             text = f"{activation.key} has {delayed.DELAYED_PER_ACTOR_MAX:,} delayed messages, the most allowed"
@@ -191,6 +202,7 @@ class Alarms:
         if (search := self._find_search(activation, delays, steady_ms)) is not None:
             due |= await search.read_due(committer, steady_ms)
         batch = await _fill_batch(committer, due, now_ms)
+        alarm_ms = min(alarm_ms, batch.postponed_ms)
         if batch.waiting_since_ms is not None:  # a receiver that has taken long is checked less often
             pause_ms = max(PAUSE_MS, abs(now_ms - batch.waiting_since_ms) // 4)
             alarm_ms = min(alarm_ms, steady_ms + min(pause_ms, self._settings.retry_max_ms))
