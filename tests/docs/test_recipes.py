@@ -1,4 +1,4 @@
-"""Tests the recipe for request ids, and the guide's advice on tasks, streams, compression and the order of a deploy."""
+"""Tests the recipe for request ids, and the guide's advice on tasks, streams, scans, compression and deploys."""
 
 import asyncio
 import re
@@ -12,7 +12,7 @@ import anyio
 import asyncpg
 import pytest
 
-from callboard.host import ActivationFailedError, ActorKey, ActorQuery, Commit, PostgresStore
+from callboard.host import ActivationFailedError, ActorKey, ActorQuery, Commit, PostgresStore, SqliteStore
 from callboard.testing import ActorTestCluster, run
 from callboard.testing.cluster import NAMESPACE
 from harness.benchmarks.deploy_order import ORDERS, measure
@@ -150,6 +150,19 @@ async def test_closing_a_stream_early_frees_the_actor(load: Load) -> None:
     async with ActorTestCluster([recipe.Chat]) as cluster:
         chat = cluster.client.actor(recipe.Chat, "a", timeout_ms=500)
         assert [await recipe.get_first_word(chat) for _ in range(2)] == ["why", "why"]
+
+
+@pytest.mark.slow
+async def test_a_scan_needs_no_host(
+    load: Load, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    recipe = load("\n".join(extract_blocks(GUIDE / "state.md")).replace("from wallet import Wallet", ""))
+    monkeypatch.chdir(tmp_path)
+    async with ActorTestCluster([recipe.Wallet], store=SqliteStore("callboard-state.db")) as cluster:
+        await cluster.client.actor(recipe.Wallet, "alice").add(500)
+        await cluster.client.actor(recipe.Wallet, "bob").add(80)
+    await recipe.main()
+    assert capsys.readouterr().out == "total: 580\n"
 
 
 async def test_states_are_compressed_with_lz4(database_server: PostgresServer) -> None:

@@ -9,10 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from callboard.host import SqliteStore
-from callboard.testing import ActorTestCluster
 from harness.tools.docs import GUIDE, NAME, REPOSITORY, extract_blocks
-from tests.examples.loading import load_example
 
 PAGE = GUIDE / "fault-injection.md"
 TUTORIAL = PAGE.read_text().partition("## Break your application")[2]
@@ -51,12 +48,3 @@ def test_commands_print_what_is_quoted(command: str, directory: Path) -> None:
     assert bool(done.returncode) == ("failed" in quoted.lower()), done.stdout + done.stderr
     for line in quoted.splitlines():
         assert line == "..." or generalize(line) in generalize(done.stdout), done.stdout
-
-
-@pytest.mark.slow
-async def test_the_inventory_needs_no_host(directory: Path) -> None:
-    stock = load_example("shop/shop.py").Stock
-    async with ActorTestCluster([stock], store=SqliteStore(directory / "shop.db")) as cluster:
-        await cluster.client.actor(stock, "tea").deliver(10, 250)
-        await cluster.client.actor(stock, "salt").deliver(2, 40)
-    assert run("python inventory.py", directory).stdout == "stock value: 2580\n"
