@@ -19,7 +19,6 @@ theme:
 extra:
   generator: false
 markdown_extensions:
-  - admonition
   - attr_list
   - tables
   - toc: {permalink: true, toc_depth: 3}
@@ -28,21 +27,3 @@ markdown_extensions:
 plugins:
   - offline
   - search
-  - mkdocstrings:
-      handlers:
-        python:
-          paths: [../../impl]
-          options:
-            docstring_section_style: list
-            docstring_style: google
-            extensions: [../../harness/tools/attrs_signatures.py]
-            filters: ["!^_"]
-            heading_level: 3
-            line_length: 72
-            members_order: source
-            merge_init_into_class: true
-            separate_signature: true
-            show_root_heading: true
-            show_root_full_path: false
-            show_signature_annotations: true
-            show_source: false

@@ -1,6 +1,5 @@
 """Generates the guide's command reference from the commands' own help."""
 
-import html
 import inspect
 import re
 from collections.abc import Iterable, Iterator
@@ -8,7 +7,6 @@ from collections.abc import Iterable, Iterator
 import click
 
 from callboard.cli.main import COMMANDS, load_command, main
-from harness.tools.documents import format_markdown_table
 
 CODE = re.compile(r"`([^`]+)`|((?<![\w-])--[a-z][\w-]*|\$?CALLBOARD_[\w<>]+)")
 """Help is plain text, in which options and environment variables have no backticks."""
@@ -34,10 +32,12 @@ def _walk(context: click.Context) -> Iterator[click.Context]:
 
 
 def _format_text(text: str) -> str:
-    """Return help text with HTML entities in place of the characters that Markdown would interpret."""
+    """Return help text as one line of Markdown."""
     marked = CODE.sub(lambda found: f"`{found[1] or found[2]}`", " ".join(text.split()))
-    escaped = re.sub(r"[|*_\[\]]", lambda found: f"&#{ord(found[0])};", html.escape(marked, quote=False))
-    return re.sub(r"`([^`]+)`", r"<code>\1</code>", escaped)
+    # The even parts are outside of backticks, where Markdown would interpret some characters.
+    parts = marked.split("`")
+    parts[::2] = [re.sub(r"\*|\b_|_\b", r"\\\g<0>", each).replace("<", "&lt;") for each in parts[::2]]
+    return "`".join(parts)
 
 
 def _format_help(command: click.Command) -> Iterator[str]:
@@ -55,8 +55,7 @@ def _list_options(context: click.Context) -> list[tuple[str, str]]:
 
 
 def _format_options(options: Iterable[tuple[str, str]]) -> str:
-    rows = [(_format_text(f"`{name}`"), _format_text(text)) for name, text in options]
-    return format_markdown_table(("Option", "Description"), rows) if rows else ""
+    return "\n".join(f"- `{name}`: {_format_text(text)}" for name, text in options)
 
 
 def format_commands() -> str:

@@ -12,15 +12,11 @@ import subprocess
 import sys
 from pathlib import Path
 
-from harness.tools.cli_reference import format_commands
-
 REPOSITORY = Path(__file__).resolve().parents[2]
 GUIDE = REPOSITORY / "spec" / "guide"
 BUILT = REPOSITORY / ".build" / "guide"
 """The build directory."""
 INDEX = "index.md"
-COMMANDS = "<!-- commands -->"
-"""Marks the place of the command reference."""
 ENTRY = re.compile(r"^## (?P<section>.+)|^- \[(?P<title>[^\]]+)\]\((?P<page>[\w-]+\.md)\)", re.MULTILINE)
 OUTSIDE = re.compile(r"\[(?P<text>[^\]]+)\]\((?P<target>\.\./[^)]+)\)")
 OUTSIDE_IMAGE = re.compile(r"!\[(?P<text>[^\]]*)\]\((?P<target>(?:\.\./)+(?P<path>[^)]+))\)")
@@ -59,7 +55,7 @@ def _read_title(page: Path) -> str:
 
 
 def copy_pages(guide: Path, pages: Path) -> None:
-    """Copy the guide to `pages`, adding the commands and resolving references to other files of the repository."""
+    """Copy the guide to `pages`, resolving references to other files of the repository."""
     shutil.copytree(guide, pages)
     for page in pages.glob("*.md"):
         text = page.read_text(encoding="utf-8")
@@ -70,8 +66,6 @@ def copy_pages(guide: Path, pages: Path) -> None:
         text = OUTSIDE_IMAGE.sub(r"![\g<text>](sources/\g<path>)", text)
         # Other files outside the guide are not on the site, so print their paths instead of linking them.
         text = OUTSIDE.sub(_format_source_link, text)
-        if COMMANDS in text:
-            text = text.replace(COMMANDS, format_commands())
         page.write_text(text, encoding="utf-8")
 
 
@@ -92,10 +86,9 @@ def make(guide: Path = GUIDE, built: Path = BUILT) -> Path:
     shutil.rmtree(built, ignore_errors=True)
     copy_pages(guide, built / "pages")
     settings = (REPOSITORY / "spec" / "guide.yml").read_text(encoding="utf-8")
-    settings = settings.replace("../..", str(REPOSITORY))
     (built / "mkdocs.yml").write_text(f"{settings}nav: {json.dumps(build_navigation(guide))}\n", encoding="utf-8")
     command = [str(Path(sys.executable).parent / "zensical"), "build", "--strict", "--config-file", "mkdocs.yml"]
-    environment = os.environ | {"NO_COLOR": "1", "PYTHONPATH": str(REPOSITORY)}  # the extension imports the harness
+    environment = os.environ | {"NO_COLOR": "1"}
     subprocess.run(command, cwd=built, check=True, env=environment, stdout=subprocess.DEVNULL)
     site = built / "site"
     shutil.copy(REPOSITORY / "spec" / "offline.js", site)

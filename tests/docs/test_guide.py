@@ -33,8 +33,10 @@ from tests.support.browser import PHONE, find_readability_problems, open_page
 
 GUIDE = REPOSITORY / "spec" / "guide"
 PAGES = [REPOSITORY / "README.md", *sorted(GUIDE.glob("*.md"))]
-PROGRAMS = [page for page in PAGES if extract_blocks(page) and page.name not in {"hypothesis.md", "fault-injection.md"}]
-"""Those tutorials have tests that fail on purpose. test_tutorials.py and test_workload_page.py run them."""
+NOT_PROGRAMS = {"hypothesis.md", "fault-injection.md", "reference.md"}
+"""The tutorials have tests that fail on purpose, so test_tutorials.py and test_workload_page.py run them. The reference
+has only signatures and fragments."""
+PROGRAMS = [page for page in PAGES if extract_blocks(page) and page.name not in NOT_PROGRAMS]
 DOCUMENTS = sorted(
     path
     for directory in (".", "impl/**", "spec/**", "tla/**", "harness/**", "tests/**")
@@ -72,11 +74,10 @@ def parse_command(line: str) -> None:
 
 
 def find_anchors(page: Path) -> set[str]:
-    """Return the anchors of a page's headings and generated reference entries."""
+    """Return the anchors of a page's headings."""
     prose = FENCE.sub("", page.read_text(encoding="utf-8"))
     headings = re.findall(r"^#+ (.+)", prose, re.MULTILINE)
-    entries = re.findall(r"^::: (\S+)", prose, re.MULTILINE)
-    return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings} | set(entries)
+    return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
 
 def find_broken_links(page: Path) -> Iterator[str]:
