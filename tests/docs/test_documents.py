@@ -114,6 +114,7 @@ def test_quoted_fault_verdicts_are_current() -> None:
 def read_rows(document: str, headings: str) -> list[list[str]]:
     """Return the rows of all tables that have these headings."""
     sections = (REPOSITORY / document).read_text(encoding="utf-8").split(f"\n| {headings} |")[1:]
+    sections = [each for each in sections if each.startswith("\n")]  # others have further headings
     lines = [line for section in sections for line in section.partition("\n\n")[0].splitlines()[2:]]
     return [[cell.strip() for cell in line.strip("|").split("|")] for line in lines]
 
@@ -139,10 +140,11 @@ def test_the_reading_order_names_what_its_files_contain() -> None:
 
 
 def test_each_documented_limit_names_its_tests() -> None:
-    bounds = read_rows("spec/guide/limits.md", "Limit | Value")
+    bounds = read_rows("spec/guide/limits.md", "Limit | Value | If you reach it")
+    bounds += read_rows("spec/guide/limits.md", "Limit | Value") + read_rows("spec/limits.md", "Limit | Value")
     assert len(bounds) > 50
     # The tests are in an HTML comment after the value, so that the site does not show them.
-    assert [what for what, value in bounds if not names_tests(value.partition("<!--")[2])] == []
+    assert [what for what, value, *_ in bounds if not names_tests(value.partition("<!--")[2])] == []
 
 
 def test_each_invariant_names_its_check_and_its_seeded_bug() -> None:
