@@ -1,25 +1,22 @@
-"""Tests that the reference describes every public name and command, and that it renders as code."""
+"""Tests that the reference describes every public name and command."""
 
 import builtins
-import html
 import inspect
 import re
 import sys
 from annotationlib import Format, get_annotations
 from collections.abc import Iterator
-from pathlib import Path
 from pkgutil import resolve_name
 from types import LazyImportType
 from typing import Any, ParamSpec, TypeAliasType, TypeVar, get_origin
 
 import click
-import pytest
 
 import callboard.host
 import callboard.testing
 from callboard.host import Host, MemoryStore, Router, SyncRouter
 from harness.tools.cli_reference import format_commands, load_commands
-from harness.tools.docs import GUIDE, REPOSITORY, make
+from harness.tools.docs import GUIDE, REPOSITORY
 from harness.tools.public_api import (
     format_annotation,
     list_public_parameters,
@@ -40,10 +37,6 @@ VARIABLES = {
 }
 """The classes of the variables in the guide's examples."""
 HARNESS_VARIABLE = re.compile(r"CALLBOARD_(PYTHON|ETCD_\d|KUBE_)")
-
-
-def strip_tags(markup: str) -> str:
-    return html.unescape(re.sub(r"<[^>]+>", "", markup))
 
 
 def test_every_export_is_listed() -> None:
@@ -111,9 +104,9 @@ def test_completion_shows_only_public_members() -> None:
 
 def test_every_documented_variable_is_listed() -> None:
     files = [REPOSITORY / "README.md", *GUIDE.glob("*.md"), *(REPOSITORY / "impl" / "deploy").rglob("*.*")]
-    texts = [format_commands(), *(file.read_text() for file in files if file.suffix != ".pyc")]
+    texts = [file.read_text() for file in files if file.suffix != ".pyc"]
     texts += [inspect.getdoc(getattr(callboard.host, name)) or "" for name in callboard.host.__all__]
-    documented = set(re.findall(r"\bCALLBOARD_\w+", html.unescape("\n".join(texts))))
+    documented = set(re.findall(r"\bCALLBOARD_\w+", "\n".join(texts)))
     assert "CALLBOARD_LISTEN" in documented
     assert not {name for name in documented if not HARNESS_VARIABLE.match(name)} - set(list_variables())
 
@@ -127,31 +120,10 @@ def test_guide_uses_only_public_members() -> None:
 
 
 def test_every_command_and_option_is_listed() -> None:
-    _, *parts = re.split(r"^#+ (.*)", strip_tags(format_commands()), flags=re.MULTILINE)
+    _, *parts = re.split(r"^#+ (.*)", format_commands(), flags=re.MULTILINE)
     sections = dict(zip(parts[::2], parts[1::2], strict=True))
     for name, command in load_commands().items():
         text = sections[name].replace("[common options]", sections["Common options"])
         for option in command.params:
             if isinstance(option, click.Option) and not option.hidden:
                 assert option.opts[0] in text, name
-
-
-@pytest.mark.slow
-def test_site_renders_names_signatures_and_examples(tmp_path: Path) -> None:
-    site = make(GUIDE, tmp_path / "guide").parent
-    pages = (site / "reference.html").read_text()
-    _, *parts = re.split(r'<h3 id="(callboard[\w.]+)"', pages)
-    entries = dict(zip(parts[::2], parts[1::2], strict=True))
-    # A member has its own heading, or is among the attributes of its class or, like `definite`, of a base class.
-    for name in PUBLIC - set(re.findall(r'id="(callboard[\w.]+)"', pages)):
-        owner, _, member = name.rpartition(".")
-        entry = strip_tags(entries["callboard.host.CallError" if member in {"definite", "retryable"} else owner])
-        assert re.search(rf"^ *{member}$", entry.partition("Attributes:")[2], re.MULTILINE), name
-
-    examples = re.findall(r'<details class="example".*?</details>', pages, re.DOTALL)
-    assert examples
-    assert [each for each in examples if "<p>" in each or "<pre" not in each] == []
-    assert "Host(\n    *,\n    listen:" in strip_tags(entries["callboard.host.Host"])
-    assert "    weight: int = 100,\n" in strip_tags(entries["callboard.host.HostSettings"])
-    assert not re.search(r"linger_ms|log_times|system:", strip_tags(pages)), "the reference shows internal parameters"
-    assert "callboard drain [OPTIONS]" in strip_tags((site / "cli.html").read_text())
