@@ -7,6 +7,7 @@ the specification allows it. README.md explains why the projection is sound.
 
 from collections import Counter
 from collections.abc import Iterable, Iterator
+from itertools import takewhile
 from typing import Any
 
 from attrs import Factory, define, field
@@ -18,7 +19,8 @@ TURN_EVENTS = {"Admit", "Effect", "StoreAccepts", "StoreRejects"}
 
 
 def list_projections(records: list[Record], namespace: str) -> list[tuple[str, int]]:
-    """Return the namespace's slots that ever had an owner, busiest first."""
+    """Return the namespace's slots that ever had an owner, busiest first. Those with retained actors come last."""
+    retaining = {(kind, slot) for record in records for kind, slot in _list_retaining(record)}
     changes: dict[tuple[str, int], int] = {}
     for record in records:
         if record.get("namespace") == namespace and record["event"] in {"Commit", "RaiseFence", "ApplyConfirm"}:
@@ -26,11 +28,34 @@ def list_projections(records: list[Record], namespace: str) -> list[tuple[str, i
                 changes[kind, slot] = changes.get((kind, slot), 0) + 2
         elif record["event"] in TURN_EVENTS and (record["actor_type"], record["slot"]) in changes:
             changes[record["actor_type"], record["slot"]] += 1
-    return sorted(changes, key=lambda key: (-changes[key], key))
+    return sorted(changes, key=lambda key: (key in retaining, -changes[key], key))
+
+
+def _list_retaining(record: Record) -> list[tuple[str, int]]:
+    """Return the slots in which a record shows retained actors."""
+    spans = record["slots"] if record["event"] == "Retain" else ()
+    return [(kind, slot) for kind, slot, _, *actor_ids in spans if actor_ids]
+
+
+def select_spans(spans: Iterable[list[Any]], kind: str, slot: int) -> list[list[Any]]:
+    """Return the [actor type, first, count, ...] spans that contain a slot."""
+    return [each for each in spans if each[0] == kind and each[1] <= slot < each[1] + each[2]]
+
+
+def check_is_projectable(records: list[Record], namespace: str) -> None:
+    """Raise NotProjectableError if the namespace waits for the hosts of another cluster."""
+    joined: set[int] = set()
+    for record in records:
+        if record.get("namespace") == namespace and record["event"] in {"CreateNamespace", "Commit"}:
+            joined.update(who for who, _ in record.get("joined", ()))
+            if not joined.issuperset(record["tombstones"]):
+                raise NotProjectableError("the namespace has a tombstone for a previous cluster's hosts")
 
 
 def project(records: list[Record], namespace: str, kind: str, slot: int, label: str) -> Trace:
-    """Return the trace of one slot. Raises NotProjectableError."""
+    """Return the trace of one slot, until a host retains one of its actors. Raises NotProjectableError."""
+    check_is_projectable(records, namespace)
+    records = list(takewhile(lambda record: (kind, slot) not in _list_retaining(record), records))
     view = _Projection(namespace, kind, slot)
     view.look_ahead(records)
     for record in insert_lapses(records):
@@ -151,8 +176,7 @@ class _Projection(Projection):
         return (record["actor_type"], record["slot"]) == (self.kind, self.slot)
 
     def _filter_spans(self, spans: Iterable[list[Any]]) -> list[list[Any]]:
-        """Return the [actor type, first, count, ...] spans that contain the slot."""
-        return [each for each in spans if each[0] == self.kind and each[1] <= self.slot < each[1] + each[2]]
+        return select_spans(spans, self.kind, self.slot)
 
     def _map_fence(self, fence: int) -> int:
         return self.fences.index(fence) + 1 if fence in self.fences else UNKNOWN
@@ -169,8 +193,6 @@ class _Projection(Projection):
         """Turn one record into lines."""
         event = record["event"]
         if event == "CreateNamespace" and record["namespace"] == self.namespace:
-            if record["tombstones"]:
-                raise NotProjectableError("the namespace starts with a tombstone for a previous cluster's hosts")
             self.begun = True
             self.versions[record["version"]] = 1
         elif event == "StartEpoch":
@@ -196,8 +218,6 @@ class _Projection(Projection):
         self._emit_line("StartEpoch", e=self.epochs[record["epoch"]])
 
     def _applied_Commit(self, record: Record) -> None:
-        if set(record["tombstones"]) - self.names.keys():
-            raise NotProjectableError("the namespace takes over a state store, with a tombstone for its former hosts")
         hosting = {who for who, *kinds in record["hosting"] if self.kind in kinds} & self.relevant
         joiners, leavers = hosting - self.members, self.members - hosting
         returned = joiners & self.issued
@@ -428,8 +448,6 @@ class _Projection(Projection):
             self._end_lapsed(who, host)
 
     def _host_SendRenewal(self, record: Record, who: int, host: _Host) -> None:
-        if self._filter_spans(record.get("retained", [])):
-            raise NotProjectableError("a host retains actors of the slot, which is what RetainedActors models")
         taken, dropped = self._filter_spans(record["taken"]), self._filter_spans(record["dropped"])
         host.holding = bool(taken) or (host.holding and not dropped and record["base_number"] != 0)
         if record["version"] and host.process != "unborn" and not host.holding and who not in self.over:

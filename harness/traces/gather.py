@@ -15,7 +15,12 @@ from harness.traces import (
     exclusive,
     leases,
     membership,
+    message_runs,
+    messages,
     raft,
+    receipt_runs,
+    receipts,
+    retained,
     runs,
     specs,
     turn_runs,
@@ -85,12 +90,21 @@ class Subject:
                 into.left_out["the trace has no steps"] += 1
 
 
+def _list_exclusive(records: list[Record]) -> list[str]:
+    created = (record for record in records if record["event"] == "CreateNamespace")
+    return [record["namespace"] for record in created if record["policy"] == Policy.EXCLUSIVE.value]
+
+
 def _project_slots(records: list[Record]) -> Iterable[Projection]:
-    for record in records:
-        if record["event"] == "CreateNamespace" and record["policy"] == Policy.EXCLUSIVE.value:
-            namespace = record["namespace"]
-            for slot in exclusive.list_projections(records, namespace):
-                yield partial(exclusive.project, records, namespace, *slot)
+    for namespace in _list_exclusive(records):
+        for slot in exclusive.list_projections(records, namespace):
+            yield partial(exclusive.project, records, namespace, *slot)
+
+
+def _project_actors(records: list[Record]) -> Iterable[Projection]:
+    for namespace in _list_exclusive(records):
+        for actor in retained.list_actors(records, namespace):
+            yield partial(retained.project, records, namespace, actor)
 
 
 def _project_incarnations(records: list[Record]) -> Iterable[Projection]:
@@ -99,6 +113,7 @@ def _project_incarnations(records: list[Record]) -> Iterable[Projection]:
 
 SUBJECTS: dict[str, Subject] = {
     "ExclusiveHandoff": Subject(specs.EXCLUSIVE, runs.record_exclusive, _project_slots),
+    "RetainedActors": Subject(specs.RETAINED, runs.record_retained, _project_actors),
     "Leases": Subject(specs.LEASES, runs.record_leases, _project_incarnations),
     "Membership": Subject(
         specs.MEMBERSHIP,
@@ -113,8 +128,14 @@ SUBJECTS: dict[str, Subject] = {
     ),
     "RaftMembership": Subject(specs.RAFT, runs.record_raft, lambda records: [partial(raft.project, records)]),
     "OverlappingTurns": Subject(specs.TURNS, turn_runs.record_turns, lambda records: [partial(turns.project, records)]),
+    "DurableMessages": Subject(
+        specs.MESSAGES, message_runs.record_messages, lambda records: [partial(messages.project, records)]
+    ),
+    "Receipts": Subject(
+        specs.RECEIPTS, receipt_runs.record_receipts, lambda records: [partial(receipts.project, records)]
+    ),
 }
-PROCESS_SPECS = ("ExclusiveHandoff",)
+PROCESS_SPECS = ("ExclusiveHandoff", "RetainedActors")
 """Specifications that real processes can be checked against. The others need the simulator's clocks or workloads."""
 
 

@@ -77,6 +77,11 @@ def record_leases(seed: int) -> Recording:
     return record(evolve(_plan_exclusive(seed, 1500), long_percent=60, long_ms=1500))
 
 
+def record_retained(seed: int) -> Recording:
+    """Record an `exclusive` run whose turns outlast the drain time, so that hosts retain their actors."""
+    return record(evolve(_plan_exclusive(seed, 3000), callers=3, long_percent=60, long_ms=900))
+
+
 def _plan_exclusive(seed: int, until_ms: int) -> Plan:
     random = Random(f"exclusive {seed}")
     faults = generate_faults(random, EXCLUSIVE, (4, 10), until_ms)

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from harness.modelcheck.traces import Line, Trace, TraceSpec
-from harness.traces import barrier, eventual, membership
+from harness.traces import barrier, eventual, membership, receipt_runs
 from harness.traces.leases import PPM_PER_TICK, UNIT
 
 HERE = Path(__file__).resolve().parent
@@ -52,6 +52,21 @@ EXCLUSIVE = TraceSpec(
     invariants=("TurnsTypeOK", "SingleActivation", "PendingCoversGrants"),
     data=_number_lives,
     encode=_renumber_incarnations,
+)
+
+
+RETAINED = TraceSpec(
+    path=HERE / "TraceRetainedActors.tla",
+    directory=SPECIFICATIONS / "handoff",
+    constants=lambda traces: (
+        "Hosts <- TraceHosts",
+        f"MaxVersion = {max(trace.constants['versions'] for trace in traces)}",
+    ),
+    invariants=(
+        *("TypeOK", "SingleActivation", "PendingCoversGrants"),
+        *("HoldersAreOwners", "ReportsAreTrue", "OthersAreClear", "OwnersAreAlone"),
+    ),
+    data=lambda traces: {"HostCount": max(trace.constants["hosts"] for trace in traces)},
 )
 
 
@@ -182,4 +197,27 @@ TURNS = TraceSpec(
         *("SeenIsStored", "EntriesFollowState", "DeletionIsFinal", "RemindersApplyOnce", "MessagesApplyOnce"),
     ),
     data=lambda traces: {"LastChange": max(trace.constants["changes"] for trace in traces)},
+)
+
+
+MESSAGES = TraceSpec(
+    path=HERE / "TraceDurableMessages.tla",
+    directory=SPECIFICATIONS / "stores",
+    constants=lambda _: (
+        *("MaxVersion = 1000", "Backlog = 0", 'Receivers = {"plain", "pipelined"}'),
+        *("MaxDropped = 1000", "MaxDelayed = 0", "MaxTime = 0"),
+    ),
+    invariants=("MessagesApplyOnce", "DropsFailNoNeighbor"),
+)
+
+
+RECEIPTS = TraceSpec(
+    path=HERE / "TraceReceipts.tla",
+    directory=SPECIFICATIONS / "stores",
+    constants=lambda _: (f"MaxCall = {2 * receipt_runs.CALLS}", f"MaxKey = {receipt_runs.CALLS}", "MaxAttempts = 1000"),
+    invariants=("CallsApplyOnce", "AnswersAreTrue"),
+    data=lambda traces: {
+        "CallKeys": [trace.constants["keys"] for trace in traces],
+        "CallArguments": [trace.constants["arguments"] for trace in traces],
+    },
 )

@@ -49,6 +49,23 @@ NEVER: Mapping[str, Mapping[str, str]] = {
         **dict.fromkeys(("Call", "Submit", "SubmitExpiry", "AppendSubmitted", "Reply"), _SERVICE),
         **dict.fromkeys(("TakeBackup", "Restore"), _RESTORES),
     },
+    "DurableMessages": {
+        **dict.fromkeys(("StopDelivering", "Unload", "Move", "Scan"), "they decide only when a host looks for rows"),
+        **dict.fromkeys(
+            (
+                "SendDelayed",
+                "ReadDue",
+                "SendDue",
+                "DeleteSender",
+                "OldHostReads",
+                "OldHostWrites",
+                "DropDelayed",
+                "Tick",
+            ),
+            "the traced sender delays no message",
+        ),
+    },
+    "Receipts": {"Trim": "it changes the result of no lookup; those that follow it are checked"},
 }
 """Actions that never occur in traces, with the reason, by specification."""
 EXPLAINED_MAX = 3

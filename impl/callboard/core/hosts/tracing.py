@@ -44,10 +44,13 @@ def to_host_step(effect: HostEffect, epoch: int) -> Step | None:
             return "SendReport", {"version": request.have_version}
         case SendRenewal(_, renewal):
             return "SendRenewal", _renewal_fields(renewal)
-        case Granted(spans, again=False) if spans[0].fence:  # else the policy is `eventual`
-            return "Accept", {"grants": held_fields(spans), "epoch": epoch}
-        case Ended(spans, reason) if reason is not EndReason.DRAINED:
-            return "Release", {"slots": run_fields(spans), "reason": reason.value}
+        case Granted(spans, again=again) if spans[0].fence:  # else the policy is `eventual`
+            name = "Cover" if again else "Accept"
+            without = [[each.actor_type, each.first, 1, *each.without] for each in spans if each.without]
+            return name, {"grants": held_fields(spans), "without": without, "epoch": epoch}
+        case Ended(spans, reason):
+            name = "Revoke" if reason is EndReason.DRAINED else "Release"
+            return name, {"slots": run_fields(spans), "reason": reason.value}
         case CancelTurns(turns_of=TurnScope.ALL):
             return "Cancel", {}
     return None
@@ -60,7 +63,7 @@ def _renewal_fields(renewal: Renewal) -> dict[str, object]:
         "version": renewal.version,
         "taken": held_fields(renewal.taken),
         "dropped": run_fields(renewal.dropped),
-        "retained": run_fields(SlotRun(each.actor_type, each.slot, 1) for each in renewal.retained),
+        "retained": [[each.actor_type, each.slot, 1, *each.actor_ids] for each in renewal.retained],
         "requests": held_fields(renewal.requests),
     }
 
