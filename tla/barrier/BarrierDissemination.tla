@@ -25,7 +25,7 @@
 (* admits a stream only after a quorum has confirmed its epoch.            *)
 (***************************************************************************)
 
-\* Above an action, @code names its Python function, and @check a model in which TLC takes it.
+\* Above an action, @code names its Python function, and @check what tests it.
 \* The hosts are Dapr's sidecars, so their @code is the harness's model, which checks versions more strictly.
 \* To check the code against this module, after `make setup`:
 \*     .venv/bin/python -m harness.traces --spec BarrierDissemination
@@ -122,6 +122,7 @@ SendTo(S, ms) ==
 \* A host says hello on a new stream; the newest stream of a name replaces the older one.
 \* @code: impl/callboard/core/dapr/barrier.py::BarrierNamespace._open
 \* @check: tla/check MCBarrierDissemination_TwoSteps
+\* @check: make properties ONLY=barrier (tests/properties/reference/barrier_walk.py)
 \* @actor: server
 Attach(h) ==
     \E s \in 1..Len(net[h]) :
@@ -142,6 +143,7 @@ Attach(h) ==
 \* The leader notices a broken stream.
 \* @code: impl/callboard/core/dapr/barrier.py::BarrierNamespace._forget
 \* @check: tla/check MCBarrierDissemination_TwoSteps
+\* @check: make properties ONLY=barrier (tests/properties/reference/barrier_walk.py)
 \* @actor: server
 StreamEnds(h) ==
     /\ stream[h] # 0 /\ ~net[h][stream[h]].open
@@ -155,6 +157,7 @@ StreamEnds(h) ==
 \* Queue a disconnected member for removal, unless it is within the grace period.
 \* @code: impl/callboard/core/dapr/barrier.py::BarrierNamespace._diff_member
 \* @check: tla/check MCBarrierDissemination_TwoSteps
+\* @check: make properties ONLY=barrier (tests/properties/reference/barrier_walk.py)
 \* @actor: server
 GiveUp(h) ==
     /\ h \in members \ leaving
@@ -166,6 +169,7 @@ GiveUp(h) ==
 \* The new leader's grace period expires.
 \* @code: impl/callboard/core/dapr/barrier.py::BarrierNamespace._expire
 \* @check: tla/check MCBarrierDissemination_TwoSteps
+\* @check: make properties ONLY=barrier (tests/properties/reference/barrier_walk.py)
 \* @actor: server
 GraceEnds ==
     /\ unseen # {}
@@ -179,6 +183,7 @@ With(b)  == (members \ b.leave) \cup b.join
 \* Propose all queued additions and removals. Later ones wait for the next batch.
 \* @code: impl/callboard/core/dapr/barrier.py::BarrierNamespace._propose
 \* @check: tla/check MCBarrierDissemination_TwoSteps
+\* @check: make properties ONLY=barrier (tests/properties/reference/barrier_walk.py)
 \* @actor: server
 ProposeBatch ==
     /\ TwoStepBatches
@@ -190,6 +195,7 @@ ProposeBatch ==
 \* The proposal definitely failed, so its changes are queued again.
 \* @code: impl/callboard/core/dapr/barrier.py::BarrierNamespace._on_batch_failed
 \* @check: tla/check MCBarrierDissemination_TwoSteps
+\* @check: make properties ONLY=barrier (tests/properties/reference/barrier_walk.py)
 \* @actor: server
 BatchFails ==
     /\ batch # NoBatch
@@ -199,6 +205,7 @@ BatchFails ==
 \* A batch commits as one version, and a round starts for the hosts in that table.
 \* @code: impl/callboard/core/dapr/barrier.py::BarrierNamespace._begin_round
 \* @check: tla/check MCBarrierDissemination_TwoSteps
+\* @check: make properties ONLY=barrier (tests/properties/reference/barrier_walk.py)
 \* @actor: server
 StartRound ==
     /\ phase = "idle"
@@ -215,6 +222,7 @@ StartRound ==
 \* Send a reconnected or changed member all three orders together, without blocking other hosts.
 \* @code: impl/callboard/core/dapr/barrier.py::BarrierNamespace._push
 \* @check: tla/check MCBarrierDissemination_Reconnect
+\* @check: make properties ONLY=barrier (tests/properties/reference/barrier_walk.py)
 \* @actor: server
 Push(h) ==
     /\ phase = "idle"
@@ -230,6 +238,7 @@ Push(h) ==
 \* A host reports the types that the table already lists. No batch follows, but it needs an unlock.
 \* @code: impl/callboard/core/dapr/barrier.py::BarrierNamespace._on_message
 \* @check: tla/check MCBarrierDissemination_Types
+\* @check: make properties ONLY=barrier (tests/properties/reference/barrier_walk.py)
 \* @actor: server
 RecvReport(h) ==
     /\ stream[h] # 0
@@ -241,6 +250,7 @@ RecvReport(h) ==
 \* An acknowledgement counts only for the operation and the version that are being waited for.
 \* @code: impl/callboard/core/dapr/barrier.py::BarrierNamespace._on_acknowledgement
 \* @check: tla/check MCBarrierDissemination_TwoSteps
+\* @check: make properties ONLY=barrier (tests/properties/reference/barrier_walk.py)
 \* @actor: server
 RecvAck(h) ==
     /\ stream[h] # 0
@@ -257,6 +267,7 @@ RecvAck(h) ==
 \* All participants have acknowledged: start the next phase or finish the round.
 \* @code: impl/callboard/core/dapr/barrier.py::BarrierNamespace._advance_round
 \* @check: tla/check MCBarrierDissemination_TwoSteps
+\* @check: make properties ONLY=barrier (tests/properties/reference/barrier_walk.py)
 \* @actor: server
 Advance ==
     /\ phase # "idle"
@@ -272,6 +283,7 @@ Advance ==
 \* Close the streams that owe an acknowledgement. The round continues with the rest.
 \* @code: impl/callboard/core/dapr/barrier.py::BarrierNamespace._expire
 \* @check: tla/check MCBarrierDissemination_TwoSteps
+\* @check: make properties ONLY=barrier (tests/properties/reference/barrier_walk.py)
 \* @actor: server
 RoundTimeout ==
     /\ phase # "idle"
@@ -288,6 +300,7 @@ RoundTimeout ==
 \* committed by now or never will.
 \* @code: impl/callboard/core/dapr/barrier.py::BarrierNamespace._start
 \* @check: tla/check MCBarrierDissemination_TwoSteps
+\* @check: make properties ONLY=barrier (tests/properties/reference/barrier_walk.py)
 \* @actor: server
 NewLeader ==
     /\ epoch' = epoch + 1
@@ -305,6 +318,7 @@ NewLeader ==
 \* A process starts as a new incarnation with no state.
 \* @code: harness/traces/model_sidecar.py::ModelSidecar.handle
 \* @check: tla/check MCBarrierDissemination_TwoSteps
+\* @check: tests/harness/traces/test_traces.py::test_tlc_accepts_simulator_traces
 \* @actor: host h
 Start(h) ==
     /\ ~up[h]
@@ -314,6 +328,7 @@ Start(h) ==
 \* The host opens a stream and says hello.
 \* @code: harness/traces/model_sidecar.py::ModelSidecar.handle
 \* @check: tla/check MCBarrierDissemination_TwoSteps
+\* @check: tests/harness/traces/test_traces.py::test_tlc_accepts_simulator_traces
 \* @actor: host h
 Connect(h) ==
     /\ up[h] /\ session[h] = 0
@@ -324,6 +339,7 @@ Connect(h) ==
 \* The host notices a broken stream. It blocks calls and stops its actors, but keeps its table.
 \* @code: harness/traces/model_sidecar.py::ModelSidecar.handle
 \* @check: tla/check MCBarrierDissemination_TwoSteps
+\* @check: tests/harness/traces/test_traces.py::test_tlc_accepts_simulator_traces
 \* @actor: host h
 SessionEnds(h) ==
     /\ up[h] /\ session[h] # 0 /\ ~net[h][session[h]].open
@@ -339,6 +355,7 @@ Heard(h) == IF LateOrders THEN 1..Len(net[h]) ELSE {session[h]} \ {0}
 \* Lock: hold back new calls, unless this very version is installed already.
 \* @code: harness/traces/model_sidecar.py::ModelSidecar._apply_order
 \* @check: tla/check MCBarrierDissemination_TwoSteps
+\* @check: tests/harness/traces/test_traces.py::test_tlc_accepts_simulator_traces
 \* @actor: host h
 RecvLock(h) ==
     /\ up[h]
@@ -357,6 +374,7 @@ RecvLock(h) ==
 \* Update: install the locked version, and stop actors that moved before acknowledging.
 \* @code: harness/traces/model_sidecar.py::ModelSidecar._apply_order
 \* @check: tla/check MCBarrierDissemination_TwoSteps
+\* @check: tests/harness/traces/test_traces.py::test_tlc_accepts_simulator_traces
 \* @actor: host h
 RecvUpdate(h) ==
     /\ up[h]
@@ -376,6 +394,7 @@ RecvUpdate(h) ==
 \* Unlock: resume serving if the order matches the installed table and no later lock arrived.
 \* @code: harness/traces/model_sidecar.py::ModelSidecar._apply_order
 \* @check: tla/check MCBarrierDissemination_TwoSteps
+\* @check: tests/harness/traces/test_traces.py::test_tlc_accepts_simulator_traces
 \* @actor: host h
 RecvUnlock(h) ==
     /\ up[h]

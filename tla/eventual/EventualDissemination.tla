@@ -18,7 +18,7 @@
 (* committed versions.                                                     *)
 (***************************************************************************)
 
-\* Above an action, @code names its Python function, and @check a model in which TLC takes it.
+\* Above an action, @code names its Python function, and @check what tests it.
 \* To check the code against this module, after `make setup`:
 \*     .venv/bin/python -m harness.traces --spec EventualDissemination
 \*     .venv/bin/python -m pytest tests/core/hosts/test_walks.py -k eventual
@@ -93,6 +93,7 @@ Init ==
 \* Reject a report from a removed incarnation, forcing the host to start a new one.
 \* @code: impl/callboard/core/hosts/leader.py::LeaderProtocol._send_gone
 \* @check: tla/check MCEventualDissemination_Return
+\* @check: make properties ONLY=cluster (tests/properties/cluster/machine.py)
 \* @actor: server
 RejectGone(h) ==
     \E m \in Deliverable(h, "report") :
@@ -103,6 +104,7 @@ RejectGone(h) ==
 \* A new incarnation joins, replacing any older one with the same name.
 \* @code: impl/callboard/core/state/slot_membership.py::commit_batch
 \* @check: tla/check MCEventualDissemination_Leaders
+\* @check: make properties ONLY=tables (tests/properties/reference/table_machine.py)
 \* @actor: server
 Join(h) ==
     \E m \in Deliverable(h, "report") :
@@ -117,6 +119,7 @@ Join(h) ==
 \* @code: impl/callboard/core/hosts/leader.py::LeaderProtocol._attach
 \* @code: impl/callboard/core/hosts/leader.py::LeaderProtocol._on_table_requested
 \* @check: tla/check MCEventualDissemination_Leaders
+\* @check: make properties ONLY=cluster (tests/properties/cluster/machine.py)
 \* @actor: server
 RecvReport(h) ==
     \E m \in Deliverable(h, "report") :
@@ -129,6 +132,7 @@ RecvReport(h) ==
 \* Reply to a member's renewal, regardless of which table it reports.
 \* @code: impl/callboard/core/hosts/leader.py::LeaderProtocol._on_quorum_confirmed
 \* @check: tla/check MCEventualDissemination_Return
+\* @check: make properties ONLY=cluster (tests/properties/cluster/machine.py)
 \* @actor: server
 ReplyToRenewal(h) ==
     /\ Isolation
@@ -140,6 +144,7 @@ ReplyToRenewal(h) ==
 \* report says otherwise.
 \* @code: impl/callboard/core/hosts/tables.py::TableFeed.find_deltas
 \* @check: tla/check MCEventualDissemination_Leaders
+\* @check: make properties ONLY=tables (tests/properties/reference/table_machine.py)
 \* @actor: server
 SendDelta(h) ==
     /\ members[h] # 0
@@ -152,6 +157,7 @@ SendDelta(h) ==
 \* Send the whole table to a host that is new, corrupt, too far behind, or requested it.
 \* @code: impl/callboard/core/hosts/tables.py::TableFeed.find_deltas
 \* @check: tla/check MCEventualDissemination_Leaders
+\* @check: make properties ONLY=tables (tests/properties/reference/table_machine.py)
 \* @actor: server
 SendSnapshot(h) ==
     /\ members[h] # 0
@@ -164,6 +170,7 @@ SendSnapshot(h) ==
 \* Remove a silent host, which may still be alive.
 \* @code: impl/callboard/core/state/slot_membership.py::commit_batch
 \* @check: tla/check MCEventualDissemination_Leaders
+\* @check: make properties ONLY=tables (tests/properties/reference/table_machine.py)
 \* @actor: server
 Remove(h) ==
     /\ members[h] # 0
@@ -174,6 +181,7 @@ Remove(h) ==
 \* The leader forgets the history before a version: hosts behind it will need a snapshot.
 \* @code: impl/callboard/core/hosts/tables.py::TableFeed.follow
 \* @check: tla/check MCEventualDissemination_Leaders
+\* @check: make properties ONLY=tables (tests/properties/reference/table_machine.py)
 \* @actor: server
 Compact ==
     /\ base < version
@@ -183,6 +191,7 @@ Compact ==
 \* A new leader assumes that all hosts are up to date until they report otherwise.
 \* @code: impl/callboard/core/hosts/leader.py::LeaderProtocol.__attrs_post_init__
 \* @check: tla/check MCEventualDissemination_Leaders
+\* @check: make properties ONLY=cluster (tests/properties/cluster/machine.py)
 \* @actor: server
 NewLeader ==
     /\ epoch' = epoch + 1
@@ -195,6 +204,7 @@ NewLeader ==
 \* A process starts as a new incarnation with no state.
 \* @code: impl/callboard/core/hosts/host.py::HostProtocol._on_welcome
 \* @check: tla/check MCEventualDissemination_Leaders
+\* @check: make properties ONLY=cluster (tests/properties/cluster/machine.py)
 \* @actor: host h
 Start(h) ==
     /\ ~up[h]
@@ -206,6 +216,7 @@ Start(h) ==
 \* @code: impl/callboard/core/hosts/host.py::HostProtocol.build_hello
 \* @code: impl/callboard/core/hosts/host.py::HostProtocol._renew
 \* @check: tla/check MCEventualDissemination_Leaders
+\* @check: make properties ONLY=cluster (tests/properties/cluster/machine.py)
 \* @actor: host h
 SendReport(h) ==
     /\ up[h]
@@ -216,6 +227,7 @@ SendReport(h) ==
 \* Apply a delta if it starts at the installed version and the result matches its digest.
 \* @code: impl/callboard/core/hosts/host.py::HostProtocol._on_table
 \* @check: tla/check MCEventualDissemination_Leaders
+\* @check: make properties ONLY=cluster (tests/properties/cluster/machine.py)
 \* @actor: host h
 RecvDelta(h) ==
     /\ up[h]
@@ -233,6 +245,7 @@ RecvDelta(h) ==
 \* A snapshot replaces the table unless it is older.
 \* @code: impl/callboard/core/hosts/host.py::HostProtocol._on_table
 \* @check: tla/check MCEventualDissemination_Leaders
+\* @check: make properties ONLY=cluster (tests/properties/cluster/machine.py)
 \* @actor: host h
 RecvSnapshot(h) ==
     /\ up[h]
@@ -248,6 +261,7 @@ RecvSnapshot(h) ==
 \* The host learns that it was removed, drops its state and starts a new incarnation.
 \* @code: impl/callboard/core/hosts/host.py::HostProtocol._leave
 \* @check: tla/check MCEventualDissemination_Return
+\* @check: make properties ONLY=cluster (tests/properties/cluster/machine.py)
 \* @actor: host h
 RecvGone(h) ==
     /\ up[h]
@@ -264,6 +278,7 @@ RecvGone(h) ==
 \* A reply from the leader ends the host's isolation.
 \* @code: impl/callboard/core/hosts/host.py::HostProtocol._on_reply
 \* @check: tla/check MCEventualDissemination_Return
+\* @check: make properties ONLY=cluster (tests/properties/cluster/machine.py)
 \* @actor: host h
 RecvSame(h) ==
     /\ up[h]
@@ -275,6 +290,7 @@ RecvSame(h) ==
 \* A host that reaches the isolation limit stops all its actors.
 \* @code: impl/callboard/core/hosts/host.py::HostProtocol._expire
 \* @check: tla/check MCEventualDissemination_Return
+\* @check: make properties ONLY=cluster (tests/properties/cluster/machine.py)
 \* @actor: host h
 Isolate(h) ==
     /\ Isolation

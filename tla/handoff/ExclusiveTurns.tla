@@ -9,7 +9,7 @@
 (* reads, and stores without fencing (unsafe if a process freezes between    *)
 (* its lease check and its write).                                           *)
 
-\* Above an action, @code names its Python function, and @check a model in which TLC takes it.
+\* Above an action, @code names its Python function, and @check what tests it.
 \* To check the code against this module, after `make setup`:
 \*     .venv/bin/python -m harness.traces --spec ExclusiveHandoff
 \*     .venv/bin/python -m pytest tests/core/hosts/test_host.py tests/host/stores/test_stores.py
@@ -43,6 +43,7 @@ TurnsKept ==
 \* Admit a call if the host owns the slot, holds a matching grant and has a valid lease.
 \* @code: impl/callboard/core/hosts/host.py::HostProtocol.admit
 \* @check: tla/check MCExclusiveTurns
+\* @check: make properties ONLY=handoff (tests/properties/reference/exclusive_walk.py)
 \* @actor: host i
 Admit(i, s) ==
     /\ process[i] = "running"
@@ -57,6 +58,7 @@ Admit(i, s) ==
 \* can stop it.
 \* @code: impl/callboard/core/hosts/host.py::HostProtocol.passes_lease_check
 \* @check: tla/check MCExclusiveTurns
+\* @check: make properties ONLY=handoff (tests/properties/reference/exclusive_walk.py)
 \* @actor: host i
 Effect(i, s) ==
     /\ turn[i][s] # 0
@@ -69,6 +71,7 @@ Effect(i, s) ==
 \* The turn finishes, is cancelled, or fails the lease check and reports an unknown outcome.
 \* @code: impl/callboard/host/runtime/turns/executor.py::TurnExecutor._on_turn_ended
 \* @check: tla/check MCExclusiveTurns
+\* @check: make properties ONLY=cluster (tests/properties/cluster/machine.py)
 \* @actor: host i
 EndTurn(i, s) ==
     /\ turn[i][s] # 0
@@ -80,6 +83,7 @@ Acceptable(w) == w.fence >= stored[w.slot]
 
 \* @code: impl/callboard/host/stores/fencing.py::find_fence_error
 \* @check: tla/check MCExclusiveTurns
+\* @check: make properties ONLY=stores (tests/properties/reference/store_machine.py)
 \* @actor: store
 StoreAccepts ==
     /\ \E w \in writes :
@@ -90,6 +94,7 @@ StoreAccepts ==
 
 \* @code: impl/callboard/host/stores/fencing.py::find_fence_error
 \* @check: tla/check MCExclusiveTurns
+\* @check: make properties ONLY=stores (tests/properties/reference/store_machine.py)
 \* @actor: store
 StoreRejects ==
     /\ \E w \in writes :

@@ -22,7 +22,7 @@
 (* older than the oldest one in flight when it was issued.                 *)
 (***************************************************************************)
 
-\* Above an action, @code names its Python function, and @check a model in which TLC takes it.
+\* Above an action, @code names its Python function, and @check what tests it.
 \* To check the code against this module, after `make setup`:
 \*     .venv/bin/python -m harness.traces --spec Membership
 \*     .venv/bin/python -m pytest tests/properties/reference/test_machines.py::TestMembership
@@ -98,6 +98,7 @@ Init ==
 
 \* @code: impl/callboard/server/proposer.py::Proposer.propose_at
 \* @check: tla/check MCMembership
+\* @check: make properties ONLY=cluster (tests/properties/cluster/machine.py)
 Call(c) ==
   /\ c \notin called
   /\ \A d \in Commands : (SessionOf(d) = SessionOf(c) /\ SeqOf(d) < SeqOf(c)) => d \in called
@@ -115,6 +116,7 @@ BecomesTable(t) ==
 
 \* @code: impl/callboard/core/state/membership.py::apply
 \* @check: tla/check MCMembership
+\* @check: make properties ONLY=membership (tests/properties/reference/membership_machine.py)
 Apply(c) ==
   /\ c \in called
   /\ MayTakeEffect(table, c)
@@ -123,6 +125,7 @@ Apply(c) ==
 
 \* @code: impl/callboard/server/proposer.py::Proposer.propose_at
 \* @check: tla/check MCMembership
+\* @check: make properties ONLY=cluster (tests/properties/cluster/machine.py)
 Reply(c) ==
   /\ c \in table.applied
   /\ acked' = acked \cup {c}
@@ -130,6 +133,7 @@ Reply(c) ==
 
 \* @code: impl/callboard/core/state/membership.py::_open_session
 \* @check: tla/check MCMembership
+\* @check: make properties ONLY=membership (tests/properties/reference/membership_machine.py)
 Expire(s) ==
   /\ s \notin table.expired
   /\ BecomesTable([table EXCEPT !.expired = @ \cup {s}])
@@ -137,6 +141,7 @@ Expire(s) ==
 
 \* @code: impl/callboard/server/admin/service.py::AdminService.list_members
 \* @check: tla/check MCMembership
+\* @check: make properties ONLY=cluster (tests/properties/cluster/machine.py)
 ReadCall(r) ==
   /\ r \notin open
   /\ got[r] = NoReply
@@ -147,6 +152,7 @@ ReadCall(r) ==
 
 \* @code: impl/callboard/server/admin/service.py::AdminService.list_members
 \* @check: tla/check MCMembership
+\* @check: make properties ONLY=cluster (tests/properties/cluster/machine.py)
 ReadReply(r) ==
   /\ r \in open
   /\ \E t \in may[r] : got' = [got EXCEPT ![r] = t]
@@ -160,6 +166,7 @@ ReadReply(r) ==
 (***************************************************************************)
 \* @code: impl/callboard/core/state/membership.py::_begin_restore
 \* @check: tla/check MCMembership
+\* @check: make properties ONLY=membership (tests/properties/reference/membership_machine.py)
 Restore(g) ==
   /\ \A t \in past : g > t.gen
   /\ \E t \in past :

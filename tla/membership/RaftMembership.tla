@@ -14,7 +14,7 @@
 (* replaces the initial state.                                             *)
 (***************************************************************************)
 
-\* Above an action, @code names its Python function, and @check a model in which TLC takes it.
+\* Above an action, @code names its Python function, and @check what tests it.
 \* Log!Name is defined in ReplicatedLog.tla. The code of those steps guards the PySyncObj library, which runs Raft.
 \* To check the code against this module, after `make setup`:
 \*     .venv/bin/python -m harness.traces --spec RaftMembership
@@ -145,37 +145,44 @@ Init ==
 
 \* @code: impl/callboard/consensus/pysyncobj_engine/elections.py::ElectingRaft._guard_campaign
 \* @check: tla/check MCFailover
+\* @check: make properties ONLY=raft-steps (tests/properties/engines/raft_steps.py)
 \* @actor: replica r
 Timeout(r) == Log!Timeout(r) /\ UNCHANGED serviceVars
 
 \* @code: impl/callboard/consensus/pysyncobj_engine/elections.py::ElectingRaft._on_request_vote
 \* @check: tla/check MCFailover
+\* @check: make properties ONLY=raft-steps (tests/properties/engines/raft_steps.py)
 \* @actor: replica r
 GrantVote(r, c) == Log!GrantVote(r, c) /\ UNCHANGED serviceVars
 
 \* @code: impl/callboard/consensus/pysyncobj_engine/elections.py::ElectingRaft._on_request_vote
 \* @check: tla/check MCFailover
+\* @check: make properties ONLY=raft-steps (tests/properties/engines/raft_steps.py)
 \* @actor: replica r
 RejectVote(r, c) == Log!RejectVote(r, c) /\ UNCHANGED serviceVars
 
 \* @code: impl/callboard/consensus/pysyncobj_engine/elections.py::ElectingRaft._on_vote
 \* @check: tla/check MCFailover
+\* @check: make properties ONLY=raft-steps (tests/properties/engines/raft_steps.py)
 \* @actor: replica r
 BecomeLeader(r) == Log!BecomeLeader(r) /\ UNCHANGED serviceVars
 
 \* @code: impl/callboard/consensus/pysyncobj_engine/guards.py::GuardedRaft._on_append
 \* @check: tla/check MCFailover
+\* @check: make properties ONLY=raft-steps (tests/properties/engines/raft_steps.py)
 \* @actor: replica r
 RecvAppend(r, i) == Log!RecvAppend(r, i) /\ UNCHANGED serviceVars
 
 \* @code: impl/callboard/consensus/pysyncobj_engine/journal.py::Journal.sync
 \* @check: tla/check MCFailover
+\* @check: make properties ONLY=raft-steps (tests/properties/engines/raft_steps.py)
 \* @actor: replica r
 Sync(r) == Log!Sync(r) /\ UNCHANGED serviceVars
 
 \* @code: impl/callboard/consensus/pysyncobj_engine/core.py::Core.apply_entry
 \* @code: impl/callboard/core/state/membership.py::apply
 \* @check: tla/check MCFailover
+\* @check: make properties ONLY=cluster (tests/properties/cluster/machine.py)
 \* @actor: replica r
 Apply(r) ==
   /\ Log!Apply(r)
@@ -202,6 +209,7 @@ LosePower(r) == Log!LosePower(r) /\ Forgets(r)
 \* A client requests a change of the membership.
 \* @code: impl/callboard/server/proposer.py::Proposer.propose_at
 \* @check: tla/check MCRaftMembership_Retries
+\* @check: make properties ONLY=cluster (tests/properties/cluster/machine.py)
 \* @actor: client
 Call(c) ==
   /\ c \notin requests
@@ -217,6 +225,7 @@ Submits(sub) ==
 \* The leader submits a client's command to the log, marked with its epoch.
 \* @code: impl/callboard/server/proposer.py::Proposer._propose_with_retries
 \* @check: tla/check MCFailover
+\* @check: make properties ONLY=cluster (tests/properties/cluster/machine.py)
 \* @actor: replica r
 Submit(r, c) ==
   /\ Log!EpochStarted(r)
@@ -226,6 +235,7 @@ Submit(r, c) ==
 \* The leader submits the expiry of a client's session to the log.
 \* @code: impl/callboard/server/proposer.py::Proposer.open
 \* @check: tla/check MCRaftMembership_ExpiredRetry
+\* @check: make properties ONLY=cluster (tests/properties/cluster/machine.py)
 \* @actor: replica r
 SubmitExpiry(r, s) ==
   /\ Log!EpochStarted(r)
@@ -238,6 +248,7 @@ SubmitExpiry(r, s) ==
 \* The leader appends a submitted entry to its log, possibly for the second time.
 \* @code: impl/callboard/consensus/pysyncobj_engine/core.py::Core.take_entries
 \* @check: tla/check MCFailover
+\* @check: make properties ONLY=raft-steps (tests/properties/engines/raft_steps.py)
 \* @actor: replica r
 AppendSubmitted(r, kind, what, epoch) ==
   /\ Submission(kind, what, epoch) \in submissions
@@ -251,6 +262,7 @@ AppendSubmitted(r, kind, what, epoch) ==
 \* A replica tells the client that its command has taken effect.
 \* @code: impl/callboard/consensus/pysyncobj_engine/core.py::Core.apply_entry
 \* @check: tla/check MCFailover
+\* @check: make properties ONLY=raft-steps (tests/properties/engines/raft_steps.py)
 \* @actor: replica r
 Reply(r, c) ==
   /\ state[r].last[SessionOf(c)] = SeqOf(c)
@@ -261,6 +273,7 @@ Reply(r, c) ==
 \* A client starts a read, which must see every entry that is committed by now.
 \* @code: impl/callboard/consensus/pysyncobj_engine/core.py::Core.read_barrier
 \* @check: tla/check MCFailover
+\* @check: make properties ONLY=raft-steps (tests/properties/engines/raft_steps.py)
 \* @actor: client
 ReadCall(d) ==
   /\ d \notin readRequests
@@ -277,6 +290,7 @@ ReadCall(d) ==
 \* The leader appends a barrier entry for a read.
 \* @code: impl/callboard/consensus/pysyncobj_engine/reads.py::LinearizableReads.attach
 \* @check: tla/check MCFailover
+\* @check: make properties ONLY=raft-steps (tests/properties/engines/raft_steps.py)
 \* @actor: replica r
 AppendBarrier(r, d) ==
   /\ d \in readRequests
@@ -291,6 +305,7 @@ BarrierPassed(r, d) ==
 \* A replica answers a read from the state that it has applied.
 \* @code: impl/callboard/consensus/pysyncobj_engine/reads.py::LinearizableReads.on_applied
 \* @check: tla/check MCFailover
+\* @check: make properties ONLY=raft-steps (tests/properties/engines/raft_steps.py)
 \* @actor: replica r
 ReadReply(r, d) ==
   /\ BarrierPassed(r, d)

@@ -12,7 +12,8 @@
 (* overlapping turns, reminders, deletion, group commit (the store checks    *)
 (* each commit of a batch separately) and generations (StoreOwners).         *)
 (*                                                                           *)
-(* In the code: host/runtime/transactions/, host/stores/fencing.py.          *)
+(* Above an action, @code names its Python function, and @check what tests   *)
+(* it.                                                                       *)
 EXTENDS Naturals
 
 CONSTANTS
@@ -43,6 +44,9 @@ Init ==
 -----------------------------------------------------------------------------
 \* A load raises the stored token, so a former owner's late commit is either seen or rejected.
 \* A commit in doubt can no longer be applied once the version has changed.
+\* @code: impl/callboard/host/runtime/transactions/committer.py::Committer._load
+\* @check: tla/check FencedCommits
+\* @check: make properties ONLY=turns (tests/properties/store_walks.py)
 \* @actor: host t
 Load(t) ==
     /\ phase[t] = "inactive" \/ (phase[t] = "in doubt" /\ row.version # memory[t].version)
@@ -59,12 +63,22 @@ Send(t, writes) ==
     /\ phase' = [phase EXCEPT ![t] = "committing"]
     /\ UNCHANGED <<memory, row, fence, responses, seen>>
 
+\* @code: impl/callboard/host/runtime/transactions/committer.py::Committer._write
+\* @check: tla/check FencedCommits
+\* @check: make properties ONLY=turns (tests/properties/store_walks.py)
 \* @actor: host t
 CommitTurn(t) == phase[t] = "idle" /\ Send(t, {<<t, sent[t]>>})
 
+\* @code: impl/callboard/host/runtime/transactions/committer.py::Committer._raise_version
+\* @check: tla/check FencedCommits
+\* @check: make properties ONLY=turns (tests/properties/store_walks.py)
 \* @actor: host t
 Supersede(t) == phase[t] = "in doubt" /\ Send(t, {})
 
+\* @code: impl/callboard/host/stores/fencing.py::find_fence_error
+\* @code: impl/callboard/host/stores/memory.py::MemoryStore.commit
+\* @check: tla/check FencedCommits
+\* @check: make properties ONLY=turns (tests/properties/store_walks.py)
 \* @actor: store
 StoreCommits ==
     /\ \E c \in commits :
@@ -75,6 +89,9 @@ StoreCommits ==
     /\ UNCHANGED <<phase, memory, sent, fence, seen>>
 
 \* The caller gets its reply only now. After a rejection, the owner must load again.
+\* @code: impl/callboard/host/runtime/transactions/committer.py::Committer._confirm
+\* @check: tla/check FencedCommits
+\* @check: make properties ONLY=turns (tests/properties/store_walks.py)
 \* @actor: host t
 RecvResponse(t) ==
     /\ phase[t] = "committing"
@@ -85,6 +102,9 @@ RecvResponse(t) ==
            /\ seen' = IF r.accepted THEN seen \cup r.commit.state ELSE seen
     /\ UNCHANGED <<sent, row, fence, commits, responses>>
 
+\* @code: impl/callboard/host/runtime/transactions/committer.py::Committer._give_up
+\* @check: tla/check FencedCommits
+\* @check: make properties ONLY=turns (tests/properties/store_walks.py)
 \* @actor: host t
 TimeOut(t) ==
     /\ phase[t] = "committing"

@@ -11,8 +11,8 @@
 (* modelled: readers (OverlappingTurns), messages (DurableMessages), and     *)
 (* clients and expiry (Receipts).                                            *)
 (*                                                                           *)
-(* Above an action, @code names its Python function, and @check a model in   *)
-(* which TLC takes it. Trace validation does not cover this module.          *)
+(* Above an action, @code names its Python function, and @check what tests   *)
+(* it. Trace validation does not cover this module.                          *)
 EXTENDS Naturals, Sequences, FiniteSets
 
 CONSTANTS
@@ -65,6 +65,7 @@ Admit(c) ==
 
 \* @code: impl/callboard/host/runtime/turns/executor.py::TurnExecutor._continue_pipeline
 \* @check: tla/check PipelinedTurns
+\* @check: make properties ONLY=turns (tests/properties/store_walks.py)
 \* @actor: host
 Begin(c) ==
   /\ Admit(c) /\ UNCHANGED <<key, stored, reads, cache, raised, queue>>
@@ -74,6 +75,7 @@ Begin(c) ==
 
 \* @code: impl/callboard/host/runtime/transactions/transaction.py::Transaction._make_way
 \* @check: tla/check PipelinedTurns
+\* @check: make properties ONLY=turns (tests/properties/store_walks.py)
 \* @actor: host
 Return(r) ==
   /\ queue' = Append(queue, [r EXCEPT !.changes = TRUE, !.shows = @ \cup {r.call}])
@@ -81,6 +83,7 @@ Return(r) ==
 
 \* @code: impl/callboard/host/runtime/transactions/transaction.py::Transaction._confirm_exception
 \* @check: tla/check PipelinedTurns
+\* @check: make properties ONLY=turns (tests/properties/store_walks.py)
 \* @actor: host
 Raise(r) ==
   /\ raised' = raised \cup {r} /\ running' = {}
@@ -89,6 +92,7 @@ Raise(r) ==
 (* An exception becomes the answer once the state behind it is stored.       *)
 \* @code: impl/callboard/host/runtime/turns/runner.py::TurnRunner._store_failure
 \* @check: tla/check PipelinedTurns
+\* @check: make properties ONLY=turns (tests/properties/store_walks.py)
 \* @actor: host
 Settle(r) ==
   /\ r.shows \cap StateOf(Queued) = {} /\ raised' = raised \ {r}
@@ -104,7 +108,9 @@ Commit(n) ==
 (* The response arrives, and the callers get their answers. The cache takes  *)
 (* the new entry, and forgets the keys that now have a receipt. A read in    *)
 (* flight may have missed this commit, so it keeps a copy.                   *)
+\* @code: impl/callboard/host/runtime/transactions/pipelined_committer.py::PipelinedCommitter._confirm
 \* @check: tla/check PipelinedTurns
+\* @check: make properties ONLY=turns (tests/properties/store_walks.py)
 \* @actor: host
 Confirm ==
   LET sent == Oldest(applied)
@@ -132,7 +138,9 @@ Read(name) ==
 (* The host trusts only a confirmed version. The next one may be that of its *)
 (* commit in flight, but also that of a successor, which has made the store  *)
 (* reject this commit.                                                       *)
+\* @code: impl/callboard/host/runtime/transactions/pipelined_committer.py::PipelinedCommitter._read_beside_commits
 \* @check: tla/check PipelinedTurns_Reads
+\* @check: make properties ONLY=turns (tests/properties/store_walks.py)
 \* @actor: host
 Learn(r) ==
   /\ r.version <= Version(confirmed) /\ reads' = {}

@@ -8,8 +8,9 @@
 (* that time is right. Not modelled: overlapping turns (OverlappingTurns),   *)
 (* timeouts and backoff, and read-only methods.                              *)
 (*                                                                           *)
-(* Above an action, @code names its Python function, and @check a model in   *)
-(* which TLC takes it. Trace validation does not cover this module.          *)
+(* Above an action, @code names its Python function, and @check what tests   *)
+(* it.                                                                       *)
+(* To check the code: python -m harness.traces --spec Receipts               *)
 EXTENDS Naturals
 
 CONSTANTS
@@ -63,6 +64,7 @@ Init ==
 (* A repeat follows a lost connection, so earlier requests may still arrive. *)
 \* @code: impl/callboard/host/client/repeats.py::Repeater._call_once
 \* @check: tla/check Receipts
+\* @check: make properties ONLY=receipts (tests/properties/store_walks.py)
 \* @actor: client c
 Send(c) ==
   /\ seen[c] = "open" /\ sent[c] < MaxAttempts
@@ -74,6 +76,7 @@ Send(c) ==
 (* After an unanswered attempt, that is not known of the call.               *)
 \* @code: impl/callboard/host/client/repeats.py::Repeater._call_once
 \* @check: tla/check Receipts
+\* @check: make properties ONLY=receipts (tests/properties/store_walks.py)
 \* @actor: client c
 Return(c, what) ==
   /\ seen[c] = "open" /\ sent[c] > 0
@@ -97,6 +100,7 @@ Apply(c) ==
 (* honor the key: it is of an older release, or cannot decode the receipt.   *)
 \* @code: impl/callboard/host/actor/definition.py::Method.decode_arguments
 \* @check: tla/check Receipts
+\* @check: make properties ONLY=receipts (tests/properties/store_walks.py)
 \* @actor: host
 Reject(c, n) ==
   /\ Take(c, n) /\ UNCHANGED <<call, client, receipt, memory>>
@@ -104,6 +108,7 @@ Reject(c, n) ==
 
 \* @code: impl/callboard/host/runtime/turns/keyed_calls.py::KeyedCall.find_answer
 \* @check: tla/check Receipts
+\* @check: make properties ONLY=receipts (tests/properties/store_walks.py)
 \* @actor: host
 Repeat(c, n) ==
   LET found == Find(key[c]) IN
@@ -114,6 +119,7 @@ Repeat(c, n) ==
 (* A run may also delete the actor, which changes no other receipt.          *)
 \* @code: impl/callboard/host/runtime/turns/keyed_calls.py::KeyedCall.__call__
 \* @check: tla/check Receipts
+\* @check: make properties ONLY=receipts (tests/properties/store_walks.py)
 \* @actor: host
 Run(c, n) ==
   /\ Take(c, n) /\ Find(key[c]) = None
@@ -128,6 +134,7 @@ Run(c, n) ==
 
 \* @code: impl/callboard/host/runtime/transactions/receipts.py::Receipts._read_floor
 \* @check: tla/check Receipts
+\* @check: make properties ONLY=receipts (tests/properties/store_walks.py)
 \* @actor: host
 Activate ==
   /\ floor' = Max({k \in Keys : receipt[k] # None}) /\ recent' = {}
@@ -135,6 +142,7 @@ Activate ==
 
 \* @code: impl/callboard/host/runtime/transactions/receipts.py::_Recent.add
 \* @check: tla/check Receipts
+\* @check: make properties ONLY=receipts (tests/properties/store_walks.py)
 \* @actor: host
 Trim(k) ==
   /\ k \in recent /\ \A other \in recent : k <= other
@@ -145,6 +153,7 @@ Trim(k) ==
 (* activation looks for them although the actor has no state.                *)
 \* @code: impl/callboard/host/stores/memory.py::MemoryStore.commit
 \* @check: tla/check Receipts
+\* @check: make properties ONLY=receipts (tests/properties/store_walks.py)
 \* @actor: host
 Delete ==
   /\ receipt' = receipt
@@ -168,6 +177,7 @@ HasEnded(k) ==
 (* remove it if their clock is ahead of the one that stamped it.             *)
 \* @code: impl/callboard/host/runtime/transactions/receipts.py::Receipts.sweep
 \* @check: tla/check Receipts
+\* @check: make properties ONLY=receipts (tests/properties/store_walks.py)
 \* @actor: environment
 Sweep(k) ==
   /\ HasEnded(k) \/ \E reading \in Readings : Earliest(reading) > receipt[k].stamp

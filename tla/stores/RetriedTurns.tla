@@ -7,8 +7,8 @@
 (*                                                                           *)
 (* Assumed: no pause between two calls is as long as the method's period.    *)
 (*                                                                           *)
-(* Above an action, @code names its Python function, and @check a model in   *)
-(* which TLC takes it. Trace validation does not cover this module.          *)
+(* Above an action, @code names its Python function, and @check what tests   *)
+(* it. Trace validation does not cover this module.                          *)
 EXTENDS Naturals
 
 CONSTANTS
@@ -43,6 +43,7 @@ Init ==
 (* The key is made from the stored message or reminder, on whichever host.   *)
 \* @code: impl/callboard/host/common/idempotency.py::name_delivery
 \* @check: tla/check RetriedTurns
+\* @check: make properties ONLY=together (tests/properties/together/walk.py)
 \* @actor: host
 Begin ==
   /\ phase = "waiting" /\ attempts < MaxAttempts
@@ -54,6 +55,7 @@ Keep(answer) == receipt' = [receipt EXCEPT ![key] = [answer |-> answer, left |->
 
 \* @code: impl/callboard/host/runtime/turns/keyed_calls.py::KeyedCall.__call__
 \* @check: tla/check RetriedTurns
+\* @check: make properties ONLY=together (tests/properties/together/walk.py)
 \* @actor: host
 Pay ==
   /\ phase = "running" /\ receipt[key] = None
@@ -66,6 +68,7 @@ Pay ==
 (* would keep a method from ever running again after its bug is fixed.       *)
 \* @code: impl/callboard/host/runtime/turns/keyed_calls.py::KeyedCall._renew
 \* @check: tla/check RetriedTurns
+\* @check: tests/host/idempotent/test_deliveries.py::test_turn_that_fails_for_many_periods_pays_once
 \* @actor: host
 Renew ==
   /\ phase = "running" /\ receipt[key] # None
