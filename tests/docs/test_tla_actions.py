@@ -39,8 +39,6 @@ SEARCHES = {
     f"make properties ONLY={name} ({Path(inspect.getfile(search)).relative_to(ROOT).as_posix()})"
     for name, search in {**MACHINES, **WALKS}.items()
 }
-NOT_BUILT = {*(f"DurableMessages::{name}" for name in ("SendDelayed", "ReadDue", "SendDue"))}
-"""Actions that are specified ahead of their code."""
 
 
 @cache
@@ -90,7 +88,7 @@ def find_problems(sources: Mapping[str, str]) -> Iterator[str]:
             to_code.update((f"{path}::{name}", each) for each in functions)
             is_of_system = name in ACTIONS[path] and all(each.owner != "environment" for each in action.actors)
             is_linked = functions and commands.intersection(checks) and any(map(is_python_check, checks))
-            if is_of_system and not is_linked and f"{Path(path).stem}::{name}" not in NOT_BUILT:
+            if is_of_system and not is_linked:
                 yield f"{path}::{name} needs @code, and @check lines for TLC and for a search, lemma or test"
             unknown = (each for each in checks if each not in commands and not is_python_check(each))
             yield from (f"{each} does not check {path}" for each in unknown)
