@@ -4,6 +4,7 @@
 EXTENDS DurableMessages, TraceData
 
 TraceInit == Init
+TraceWindow == 1000
 
 Sender ==
     \/ Is("Send") /\ Send(Line.last - Line.first + 1) /\ sent + 1 = Line.first
@@ -12,6 +13,16 @@ Sender ==
     \/ Is("Call") /\ Call(Line.m)
     \/ Is("Offer") /\ Offer(Line.p, Line.m)
     \/ Is("DropMessage") /\ DropMessage(Line.m)
+
+Ids(messages) == [i \in DOMAIN messages |-> messages[i].id]
+
+\* The stored alarm may be earlier than necessary, if the host has read an entry whose commit then failed.
+Delays ==
+    \/ Is("SendDelayed") /\ SendDelayed([id |-> Line.id, due |-> Line.due, to |-> "working"])
+    \/ Is("Tick") /\ Tick
+    \/ Is("ReadDue") /\ ReadDue
+    \/ Is("SendDue") /\ SendDue /\ Ids(released') = Ids(released) \o Line.ids
+    \/ Is("HoldsDelayed") /\ {d.id : d \in delayed} = Line.ids /\ Line.alarm <= alarm /\ UNCHANGED vars
 
 \* A method does not learn whether its message is a follower.
 Receiver ==
@@ -25,5 +36,5 @@ Receiver ==
     \/ Is("Reject") /\ Reject
     \/ Is("Reactivate") /\ Reactivate
 
-TraceStep == Sender \/ Receiver
+TraceStep == Sender \/ Delays \/ Receiver
 =============================================================================

@@ -6,6 +6,7 @@ Each message carries its number, which the sender counts in its state. The recei
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from datetime import timedelta
 from functools import partial
 from random import Random
 from typing import ClassVar, override
@@ -17,7 +18,9 @@ from callboard.host.actor.definition import FOLLOWS, MESSAGE_ID
 from callboard.host.actor.state import Persistent
 from callboard.host.common.idempotency import decode_parts
 from callboard.host.common.invocation import Invocation
-from callboard.host.stores.base import Reminder
+from callboard.host.stores.base import ALARM, ActorKey, Reminder
+from callboard.host.stores.delayed import NEVER, SCHEDULED, decode_entry
+from callboard.host.stores.entries import EntryRange
 from callboard.host.stores.messages import decode_row
 from callboard.testing import ActorTestCluster
 from harness.traces.actor_runs import FaultyStore, Recorder, disturb, tap_calls
@@ -74,15 +77,19 @@ class Sender(Actor):
         Receiver.recorder.record("ActivateSender", sent=len(self.sent))
 
     @method
-    async def send(self, count: int) -> None:
-        """Send several messages in one turn."""
+    async def send(self, count: int, is_delayed: bool) -> None:
+        """Send several messages in one turn. Delayed ones are due at a whole second."""
         for _ in range(count):
+            delay = timedelta(seconds=Receiver.recorder.random.randint(2, 5))
+            due = self.context.now().replace(microsecond=0) + delay if is_delayed else None
             self.sent.append(len(self.sent) + 1)
-            await self.context.send(Receiver, "receiver").receive(len(self.sent))
+            await self.context.send(Receiver, "receiver", due=due).receive(len(self.sent))
 
 
 class RecordingStore(FaultyStore):
     """Records the commits that send or deliver messages."""
+
+    wall_ms: Callable[[], int]
 
     def __init__(self, recorder: Recorder, fault_share: float) -> None:
         super().__init__(recorder, fault_share)
@@ -91,21 +98,35 @@ class RecordingStore(FaultyStore):
 
     @override
     def is_traced(self, commit: Commit) -> bool:
-        return bool(commit.messages or commit.delivered or (commit.key.actor_type == "Receiver" and _read(commit)))
+        return bool(commit.messages or commit.delivered or commit.entries or commit.reminders or _read(commit))
 
     @override
     def record(self, event: str, commit: Commit) -> None:
         self.numbers |= {row.name: _read_number(row) for row in commit.messages}
         self.recorder.record(
             event,
-            by="sender" if commit.messages else "receiver",
+            by=commit.key.actor_type.lower(),
             messages=[self.numbers[each.name] for each in (*commit.messages, *commit.delivered)],
             received=_read(commit),
             rows=set(map(_read_number, self._list_rows())),
+            delayed=self._list_delayed(commit.key),
+            alarm_ms=alarm.due_at_ms if (alarm := self._reminders.get(commit.key, {}).get(ALARM)) else NEVER,
         )
 
+    @override
+    async def read_entries(self, key: ActorKey, version: int, wanted: EntryRange) -> dict[bytes, bytes]:
+        if wanted.first == SCHEDULED.first:  # the range ends behind the time that the host has read
+            read_ms = int(wanted.end.removeprefix(SCHEDULED.first), 16) - 1
+            self.recorder.record("ReadDue", now_ms=min(read_ms, self.wall_ms()))
+        return await super().read_entries(key, version, wanted)
+
     def _list_rows(self) -> list[Reminder]:
-        return [row for rows in self._reminders.values() for row in rows.values()]
+        return [row for rows in self._reminders.values() for row in rows.values() if row.name != ALARM]
+
+    def _list_delayed(self, key: ActorKey) -> dict[int, int]:
+        """Return the due time of each delayed message that is stored."""
+        rows = (decode_entry(key, *each) for each in self._entries.get(key, ()) if each[0].startswith(SCHEDULED.first))
+        return {_read_number(row): row.due_at_ms for row in rows}
 
     def drop_message(self) -> None:
         """Delete one of the oldest rows, as `callboard actor drop-message` does in a database."""
@@ -133,18 +154,20 @@ async def _tap(store: RecordingStore, call: Invocation, send: Callable[[], Await
     return await send()
 
 
-async def _send(cluster: ActorTestCluster, count: int) -> None:
+async def _send(cluster: ActorTestCluster, count: int, *, is_delayed: bool) -> None:
     with suppress(CallError):
-        await cluster.client.actor(Sender, "sender").send(count)
+        await cluster.client.actor(Sender, "sender").send(count, is_delayed)
 
 
-async def _run_calls(receiver: type[Receiver], store: RecordingStore) -> None:
+async def _run_calls(receiver: type[Receiver], store: RecordingStore, *, is_delayed: bool) -> None:
     random = store.recorder.random
     async with ActorTestCluster([Sender, receiver], hosts=3, store=store) as cluster:
+        store.wall_ms = cluster.clock.wall_ms
+        store.recorder.record("Start", now_ms=store.wall_ms(), is_delayed=is_delayed)
         async with asyncio.TaskGroup() as calls:
             disturbed, dropped = random.randrange(CALLS), random.sample(range(CALLS), 2)
             for number in range(CALLS):
-                calls.create_task(_send(cluster, random.randint(1, 4)))
+                calls.create_task(_send(cluster, random.randint(1, 4), is_delayed=is_delayed))
                 await asyncio.sleep(random.choice([0.01, 0.04, 0.1, 2]))
                 if number in dropped:
                     store.drop_message()
@@ -156,8 +179,8 @@ async def _run_calls(receiver: type[Receiver], store: RecordingStore) -> None:
 
 
 def record_messages(seed: int) -> Recording:
-    """Run one seed. In odd ones, the receiver has `pipeline_turns`."""
+    """Run one seed. In odd ones, the receiver has `pipeline_turns`. Every third one delays its messages."""
     recorder = Receiver.recorder = Recorder(Random(seed))
     store = RecordingStore(recorder, recorder.random.choice([0.05, 0.15, 0.3]))
     with tap_calls(partial(_tap, store)):
-        return recorder.run(_run_calls(Pipelined if seed % 2 else Receiver, store))
+        return recorder.run(_run_calls(Pipelined if seed % 2 else Receiver, store, is_delayed=seed % 3 == 2))

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from harness.modelcheck.traces import Line, Trace, TraceSpec
-from harness.traces import barrier, eventual, membership, receipt_runs
+from harness.traces import barrier, eventual, membership, messages, receipt_runs
 from harness.traces.leases import PPM_PER_TICK, UNIT
 
 HERE = Path(__file__).resolve().parent
@@ -205,9 +205,9 @@ MESSAGES = TraceSpec(
     directory=SPECIFICATIONS / "stores",
     constants=lambda _: (
         *("MaxVersion = 1000", "Backlog = 0", 'Receivers = {"plain", "pipelined"}'),
-        *("MaxDropped = 1000", "MaxDelayed = 0", "MaxTime = 0"),
+        *("MaxDropped = 1000", "MaxDelayed = 0", f"MaxTime = {messages.TIME_MAX_S}", "Window <- TraceWindow"),
     ),
-    invariants=("MessagesApplyOnce", "DropsFailNoNeighbor"),
+    invariants=("MessagesApplyOnce", "DropsFailNoNeighbor", "DelayedAreNeverEarly", "AlarmIsInTime"),
 )
 
 

@@ -51,19 +51,8 @@ NEVER: Mapping[str, Mapping[str, str]] = {
     },
     "DurableMessages": {
         **dict.fromkeys(("StopDelivering", "Unload", "Move", "Scan"), "they decide only when a host looks for rows"),
-        **dict.fromkeys(
-            (
-                "SendDelayed",
-                "ReadDue",
-                "SendDue",
-                "DeleteSender",
-                "OldHostReads",
-                "OldHostWrites",
-                "DropDelayed",
-                "Tick",
-            ),
-            "the traced sender delays no message",
-        ),
+        **dict.fromkeys(("DeleteSender", "DropDelayed"), "the runs delete no sender and drop no delayed message"),
+        **dict.fromkeys(("OldHostReads", "OldHostWrites"), "all traced hosts are of this release"),
     },
     "Receipts": {"Trim": "it changes the result of no lookup; those that follow it are checked"},
 }
