@@ -83,11 +83,11 @@ class FaultyStore(MemoryStore):
         self.record("Send", commit)
         fault = random.choice(self._faults) if random.random() < self._fault_share else ""
         try:
-            await self.recorder.pause()
+            await self._pause()
             if fault == "late":
                 self.late.append(asyncio.ensure_future(self._apply_late(commit)))
             version = await self._apply(commit) if fault in {"", "response lost"} else 0
-            await self.recorder.pause()
+            await self._pause()
             if fault not in {"", "rejected"}:
                 raise StoreUnavailableError(fault)
         except BaseException as error:
@@ -97,6 +97,10 @@ class FaultyStore(MemoryStore):
         if fault:
             raise StoreError(fault)
         return version
+
+    async def _pause(self) -> None:
+        """Wait for a moment of its own. A response takes a few steps to reach the host, and no turn may run in them."""
+        await asyncio.sleep(self.recorder.random.choice(PAUSES_S) + self.recorder.random.uniform(0.0001, 0.0002))
 
     async def _apply(self, commit: Commit) -> int:
         version = await super().commit(commit)

@@ -103,10 +103,11 @@ class RecordingStore(FaultyStore):
     @override
     def record(self, event: str, commit: Commit) -> None:
         self.numbers |= {row.name: _read_number(row) for row in commit.messages}
+        names = [row.name for row in commit.messages] + [message.name for message in commit.delivered]
         self.recorder.record(
             event,
             by=commit.key.actor_type.lower(),
-            messages=[self.numbers[each.name] for each in (*commit.messages, *commit.delivered)],
+            messages=[self.numbers[name] for name in names],
             received=_read(commit),
             rows=set(map(_read_number, self._list_rows())),
             delayed=self._list_delayed(commit.key),
@@ -137,7 +138,7 @@ class RecordingStore(FaultyStore):
 
 
 def _read(commit: Commit) -> list[int]:
-    return RECEIVED.decode(commit.value)
+    return list(RECEIVED.decode(commit.value))
 
 
 def _read_number(row: Reminder) -> int:

@@ -61,7 +61,8 @@ class _Projection(Projection):
             if (receipt := receipts.get(key, ("none", 0))) is None:
                 self._emit_sweep(key, record["at_s"])
             else:
-                self._emit_run(key, *receipt, effects)
+                answer, expires_ms = receipt
+                self._emit_run(key, answer, expires_ms, effects)
         if record["deletes"]:
             self._emit_line("Delete", stored={self.keys.get(name, UNKNOWN) for name in record["stored"]})
 
