@@ -20,7 +20,7 @@ Methods ==
     \/ Is("Begin") /\ Begin(Line.turn, Line.interleaves, Line.job)
     \/ Is("Change") /\ Of(Change(Line.turn, Line.change) /\ (Line.change \in State => memory' \cap State = Line.state))
     \/ Is("Save") /\ Of(Save(Line.turn) \/ Fail(Line.turn))
-    \/ Is("Return") /\ Of(Return(Line.turn, Line.deletes) \/ Fail(Line.turn))
+    \/ Is("Return") /\ Of(Return(Line.turn, Line.deletes) \/ (Line.may_fail /\ Fail(Line.turn)))
     \/ Is("Fail") /\ Of(Fail(Line.turn))
     \/ Is("Read") /\ Read(Line.found \cup (Snapshot \ IF Line.of = "state" THEN State ELSE Entries))
     \/ Is("Reply") /\ Reply(Line.shown)

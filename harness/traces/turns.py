@@ -3,6 +3,10 @@
 from harness.modelcheck.traces import Line, Trace
 from harness.traces.tracelines import Record
 
+DROPS_MAX = 4
+"""Later savepoints also depend on one that stores only a new actor's empty state, which is no change in a trace. Each
+of them may need a step of its own."""
+
 
 def project(records: list[Record], label: str) -> Trace:
     """Return the trace of a run."""
@@ -14,7 +18,7 @@ def project(records: list[Record], label: str) -> Trace:
             lines += [{"name": "End"}, line]
             current = record["activation"]
         elif record.get("activation", current) == current:
-            lines += [line, {"name": "Drop"}] if line["name"] == "Reject" else [line]
+            lines += [line, *[{"name": "Drop"}] * DROPS_MAX] if line["name"] == "Reject" else [line]
             deletes = line["deletes"] if line["name"] == "Send" else deletes
             if line["name"] == "End" or (line["name"] == "Confirm" and deletes):
                 current = None
