@@ -40,10 +40,14 @@ ROOT = Path(__file__).resolve().parents[2]
 TRACED = {
     "membership": ("Membership",),
     "barrier": ("BarrierDissemination",),
-    "handoff": ("ExclusiveHandoff", "Leases"),
+    "handoff": ("ExclusiveHandoff", "Leases", "RetainedActors"),
     "engine": ("RaftMembership",),
     "tables": ("EventualDissemination",),
     "turns": ("OverlappingTurns",),
+    "messages": ("DurableMessages",),
+    "receipts": ("Receipts",),
+    "traffic": ("OverlappingTurns", "Receipts", "DurableMessages"),
+    "traced": ("RetainedActors", "DurableMessages", "Receipts"),
 }
 """For each component, the specifications whose trace validation can detect its bugs."""
 LIVENESS = {"EventuallyServed", "Convergence"}
@@ -261,7 +265,10 @@ REQUIRED_DETECTORS = {
         "leader_commits_alone",
         "success_is_reported_early",
         "ranges_are_lost",
-        *(name for name, bug in BUGS.items() if bug.part == "turns"),
+        "renewal_omits_retained",
+        "shared_commit_skips_ahead",
+        "sweep_trusts_the_last_row",
+        *(name for name, bug in BUGS.items() if bug.part in {"turns", "traced"}),
     ),
 }
 """The bugs that each detector is known to find. A miss means that the detector has regressed."""

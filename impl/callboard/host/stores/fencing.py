@@ -32,6 +32,7 @@ type SqlValue = str | int
 
 
 # @spec: tla/handoff/ExclusiveTurns.tla::StoreAccepts, StoreRejects
+# @spec: tla/stores/FencedCommits.tla::StoreCommits
 def find_fence_error(key: ActorKey, fence: int, newest: int, min_fence: int) -> StaleFenceError | None:
     """Check a fencing token.
 

@@ -52,6 +52,7 @@ class PipelinedCommitter(Committer):
         return 0 if self.cache is None else self.cache.size_bytes
 
     @override
+    # @spec: tla/stores/DurableMessages.tla::Reject
     async def _write(self, group: list[Savepoint]) -> None:
         try:
             await super()._write(group)
@@ -63,6 +64,7 @@ class PipelinedCommitter(Committer):
             raise
 
     @override
+    # @spec: tla/stores/PipelinedTurns.tla::Confirm
     def _confirm(self, commit: Commit, sent: Savepoint, group: list[Savepoint]) -> None:
         if self.cache is not None:
             self.cache.record_commit(sent.entries)
@@ -116,6 +118,7 @@ class PipelinedCommitter(Committer):
             found = await self._read_beside_commits(self.cache, wanted, writer)
         return await super().read_entries(wanted, writer) if found is None else found
 
+    # @spec: tla/stores/PipelinedTurns.tla::Learn
     async def _read_beside_commits(
         self, cache: EntryCache, wanted: EntryRange, writer: Scope | None
     ) -> dict[bytes, bytes] | None:

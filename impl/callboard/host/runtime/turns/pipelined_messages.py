@@ -17,6 +17,7 @@ from callboard.host.stores.base import MessageId
 _REFUSALS = frozenset(each.__name__ for each in PipelinedCommitter.REFUSALS)
 
 
+# @spec: tla/stores/DurableMessages.tla::Admit
 async def must_run(activation: Activation, turn: Turn, message: MessageId) -> bool:
     """Return whether the method of a message must run. A follower needs `is_next` again before it begins."""
     committer = activation.transaction.committer
@@ -30,6 +31,7 @@ async def must_run(activation: Activation, turn: Turn, message: MessageId) -> bo
     return await committer.is_undelivered(message)
 
 
+# @spec: tla/stores/DurableMessages.tla::Begin
 def is_next(activation: Activation, turn: Turn) -> bool:
     """Return whether the latest savepoint ends with the message that this one follows. If not, send it back."""
     assert turn.message is not None
