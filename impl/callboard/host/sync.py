@@ -16,7 +16,7 @@ from callboard.host.actor.base import Actor
 from callboard.host.actor.notebooks import is_notebook
 from callboard.host.client.client import Client
 from callboard.host.client.invoker import CLOSED
-from callboard.host.client.proxy import BatchReader
+from callboard.host.client.proxy import BatchReader, check_stream
 from callboard.host.client.settings import CallSettings
 from callboard.host.common.errors import HostStoppedError, NotServedError, OutcomeUnknownError
 from callboard.host.common.invocation import CallOptions
@@ -176,7 +176,7 @@ class SyncRouter:
             with suppress(RuntimeError):  # a `take` that was cancelled closes it already
                 await results.aclose()  # type: ignore[attr-defined]  # references return generators
 
-        reader = BatchReader(results)
+        reader = BatchReader(check_stream(results, "stream"))
         try:
             while batch := deque(self.run(reader.take())):  # a switch of threads costs more than a result
                 reported_s = time.monotonic()
