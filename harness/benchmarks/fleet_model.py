@@ -15,21 +15,18 @@ import logging
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
-from random import Random
-from typing import Any
+from typing import Any, override
 from unittest.mock import patch
 
 import click
-from attrs import define, field, frozen
+from attrs import frozen
 from rich.console import Console
 
-from callboard.core.state.slot_records import HandoffSettings, HostRecord
-from callboard.core.state.versions import Policy
-from callboard.host.placement.driver import HostRunner
+from callboard.core.state.slot_records import HandoffSettings
 from callboard.server import host_service
 from callboard.server.settings import HostServiceSettings
-from callboard.system import System
 from callboard.testing import network
+from callboard.testing.simulated_cluster import join_addresses
 from callboard.testing.virtual_time import Process, Processor, call_outside, current_process, run
 from callboard.transport.listener import ACCEPTS_PER_PASS
 from harness.benchmarks.hosts import (
@@ -42,9 +39,8 @@ from harness.benchmarks.hosts import (
     share_table_work,
 )
 from harness.simulation.environment.embedded import EmbeddedGroup
-from harness.simulation.environment.replicas import PORT, make_replica
 from harness.simulation.run import disable_gc
-from harness.simulation.starvation import NAMESPACE, REPLICAS, StarvedCluster
+from harness.simulation.starvation import REPLICAS, StarvedCluster
 
 FAULTS = ("follower", "leader", "frozen-follower", "frozen-leader")
 
@@ -172,49 +168,24 @@ def install_costs() -> None:
     share_table_work()
 
 
-@define(eq=False)
 class ModelCluster(StarvedCluster):
     """Three replicas with a core each."""
 
-    slot_bits: int = field(kw_only=True)
-    seed: int = field(kw_only=True)
-    costs: Costs | None = None
-    counts: Counter[str] = field(factory=Counter)
-    members: list[CountingHost] = field(factory=list)
+    def __init__(self, host_service: HostServiceSettings, seed: int) -> None:
+        super().__init__(host_service, seed)
+        self.costs: Costs | None = None
+        self.counts = Counter[str]()
+        self.members: list[CountingHost] = []
 
-    def random(self, what: str) -> Random:
-        """See `StarvedCluster`."""
-        return Random(f"{what} {self.seed}")
-
+    @override
     def start_replica(self, name: str) -> None:
-        """Start a replica on a new core."""
-        process = self.replicas[name] = Process(name)
-        process.processor = Core(process, self.costs)
-        self.processes.append(process)
-        self.servers[name] = make_replica(
-            name,
-            REPLICAS,
-            System(self.network.transport(name), self.loop, self.random(f"{name} {self.loop.time()}"), cpu_s=float),
-            lambda state_machine: self.group.build_engine(name, state_machine),
-            host_service=HostServiceSettings(handoff=self.handoff, slot_bits=self.slot_bits),
-        )
-        process.start(self.servers[name].start())
+        super().start_replica(name)
+        self.replicas[name].processor = Core(self.replicas[name], self.costs)
 
-    def add_host(self) -> asyncio.Task[None]:
+    def add_member(self) -> asyncio.Task[None]:
         """Start a host, and return the task that ends when it has joined."""
-        name, member = f"h{len(self.members)}", CountingHost(self.counts, self.loop)
-        member.runner = HostRunner(
-            cluster=[f"{each}:{PORT}" for each in REPLICAS],
-            namespace=NAMESPACE,
-            policy=Policy.EXCLUSIVE,
-            record=HostRecord(name, f"{name}:7301", ("Cart",), process="-"),
-            apply_effect=member.apply_effect,
-            load=member.load,
-            system=System(self.network.transport(name), self.loop, self.random(name), process_id=int),
-        )
-        self.members.append(member)
-        self.processes.append(process := Process(name))
-        return process.start(member.runner.start())
+        self.members.append(member := CountingHost(self.counts, self.loop))
+        return self.add_host(member, load=member.load)
 
     def begin_costs(self, costs: Costs) -> None:
         """Make the replicas pay for their work from now on."""
@@ -226,7 +197,7 @@ class ModelCluster(StarvedCluster):
     def count_hosts(self) -> dict[str, int]:
         """Return the number of hosts at each replica."""
         found = Counter(each.runner.connection.address for each in self.members)
-        return {name: found[f"{name}:{PORT}"] for name in REPLICAS}
+        return {name: found[join_addresses([name])] for name in REPLICAS}
 
     async def inject(self, fault: str, name: str, seconds: float) -> Crash:
         """Crash or freeze a replica, and watch the hosts for `seconds`."""
@@ -237,9 +208,7 @@ class ModelCluster(StarvedCluster):
             self.replicas[name].freeze()
             self.loop.call_later(seconds - 1, self.replicas[name].thaw)
         else:
-            self.replicas[name].kill()
-            self.network.fail(name)
-            self.group.on_crash(name)
+            self.kill_replica(name)
             self.loop.call_later(RESTART_S, self.start_replica, name)
         await asyncio.sleep(seconds)
         least_ms = min(each.take_least_left_ms() for each in self.members)
@@ -255,13 +224,13 @@ async def measure(
     """Start the fleet, and inject the faults one after another. Followers take turns."""
     with patch.object(host_service, "REDIRECTS_PER_SECOND", hosts):  # shortens the setup
         await cluster.start(0)
-        await asyncio.gather(*[cluster.add_host() for _ in range(hosts)])
+        await asyncio.gather(*[cluster.add_member() for _ in range(hosts)])
         await asyncio.sleep(7)
     cluster.begin_costs(costs)
     await asyncio.sleep(1)
     crashes: list[Crash] = []
     for fault in faults:
-        leader = cluster.group.leader or REPLICAS[0]
+        leader = cluster.log.leader or REPLICAS[0]
         followers = [each for each in REPLICAS if each != leader and not (crashes and crashes[-1].replica == each)]
         name = leader if fault.endswith("leader") else max(followers, key=cluster.count_hosts().__getitem__)
         click.echo(f"{fault}: {name} ...", err=True)
@@ -282,13 +251,12 @@ def main(hosts: int, handoff: HandoffSettings, *, tls: bool, apart: float, seed:
     """Run the model, and print the table."""
 
     async def simulate() -> list[Crash]:
-        cluster = ModelCluster(handoff, slot_bits=choose_slot_bits(hosts), seed=seed)
+        cluster = ModelCluster(HostServiceSettings(handoff=handoff, slot_bits=choose_slot_bits(hosts)), seed)
         try:
             chosen = faults or ("follower", "follower", "leader")
             return await measure(cluster, hosts, TLS if tls else PLAINTEXT, chosen, apart)
         finally:
-            for process in cluster.processes:
-                process.kill()
+            cluster.end()
 
     logging.disable(logging.WARNING)
     install_costs()

@@ -66,7 +66,7 @@ class Operation:
 
 
 @frozen
-class Fault:
+class RecordedFault:
     """A fault, from the start of its injection to the end of its heal.
 
     Attributes:
@@ -97,7 +97,7 @@ class History:
     """Everything recorded in a run. Operations are in call order."""
 
     operations: tuple[Operation, ...] = ()
-    faults: tuple[Fault, ...] = ()
+    faults: tuple[RecordedFault, ...] = ()
     notes: tuple[Note, ...] = ()
 
     def span_ns(self) -> tuple[int, int]:
@@ -129,7 +129,7 @@ class Recorder:
     listener: Callable[[str], None] | None = None
     """Receives each event as a human-readable line."""
     operations: list[Operation] = Factory(list)
-    faults: list[Fault] = Factory(list)
+    faults: list[RecordedFault] = Factory(list)
     _notes: list[Note] = Factory(list)
     _processes: int = 0
 

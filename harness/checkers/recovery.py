@@ -8,7 +8,7 @@ from itertools import pairwise, product
 from attrs import frozen
 
 from harness.checkers.activations import TURN
-from harness.checkers.history import NOBODY, Fault, History, Operation, Outcome
+from harness.checkers.history import NOBODY, History, Operation, Outcome, RecordedFault
 from harness.checkers.processes import FAILURE, MS
 from harness.checkers.verdict import CheckResult, Verdict, pass_if_exercised
 
@@ -24,7 +24,7 @@ class Failover:
     longest time without an acknowledged write, or the pause that exceeded the bound.
     """
 
-    fault: Fault
+    fault: RecordedFault
     problem: str
     took_ms: int
 
@@ -79,7 +79,7 @@ def _stalled_ms(history: History, since_ns: int, until_ns: int) -> int:
     return sum(max(0, min(end_ns, until_ns) - max(begun_ns, since_ns)) for begun_ns, end_ns in stalls) // MS
 
 
-def _find_isolated_spans(history: History, fault: Fault) -> Iterator[tuple[int, int]]:
+def _find_isolated_spans(history: History, fault: RecordedFault) -> Iterator[tuple[int, int]]:
     """Yield the intervals that overlap this fault and have no other active fault.
 
     Each runs from the end of another fault (0 if none) until the next one starts or this one ends. Faults without a
@@ -211,7 +211,7 @@ def _takeovers_ns(history: History, host: str) -> Iterator[int]:
             yield note.at_ns
 
 
-def _silence_ns(history: History, fault: Fault) -> tuple[int, int]:
+def _silence_ns(history: History, fault: RecordedFault) -> tuple[int, int]:
     """Return the interval in which a fault actually silenced its process.
 
     A pause or full disk takes effect only when the process stops, and a process can participate as soon as it restarts.

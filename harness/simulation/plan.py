@@ -17,7 +17,7 @@ RESTART_MS = 300
 
 
 @frozen
-class Fault:
+class PlannedFault:
     """A fault that starts `at_ms` into the fault phase and lasts `for_ms`.
 
     `target` and `other` are random numbers that select the victim and the variant when the fault starts.
@@ -30,7 +30,7 @@ class Fault:
     for_ms: int = 0
 
 
-def _sort_faults(faults: Iterable[Fault]) -> tuple[Fault, ...]:
+def _sort_faults(faults: Iterable[PlannedFault]) -> tuple[PlannedFault, ...]:
     return tuple(sorted(faults, key=lambda fault: fault.at_ms))
 
 
@@ -47,7 +47,7 @@ class Plan:
     """The parameters of a run that are fixed before it starts."""
 
     seed: int
-    faults: tuple[Fault, ...] = field(default=(), converter=_sort_faults)
+    faults: tuple[PlannedFault, ...] = field(default=(), converter=_sort_faults)
     duration_ms: int = 15_000
     """Length of the fault phase."""
     replicas: int = 3
@@ -207,15 +207,15 @@ def _draw_cluster(seed: int, *, embedded: bool) -> Plan:
     random = Random(f"move {seed}")  # a separate generator, so that other seeds keep their plans
     if plan.sidecars or random.random() > MOVING_SHARE:
         return plan
-    return evolve(plan, faults=(*plan.faults, Fault(random.randrange(plan.duration_ms), "move_cluster")))
+    return evolve(plan, faults=(*plan.faults, PlannedFault(random.randrange(plan.duration_ms), "move_cluster")))
 
 
 def _generate_quiet(seed: int) -> Plan:
     random, duration_ms, kind = Random(f"quiet {seed}"), 10_000, list(QuietKind)[seed // 5 % 3]
-    faults: list[Fault] = []
+    faults: list[PlannedFault] = []
     if kind is QuietKind.ELECTIONS:
         between_ms = random.choice([800, 1500, 3000])
-        faults = [Fault(at_ms, "elect", at_ms // between_ms) for at_ms in range(500, duration_ms, between_ms)]
+        faults = [PlannedFault(at_ms, "elect", at_ms // between_ms) for at_ms in range(500, duration_ms, between_ms)]
     elif kind is QuietKind.MEMBERS:
         faults = _generate_member_changes(random, duration_ms)
     return Plan(
@@ -233,15 +233,15 @@ def _generate_quiet(seed: int) -> Plan:
     )
 
 
-def _generate_member_changes(random: Random, duration_ms: int) -> list[Fault]:
+def _generate_member_changes(random: Random, duration_ms: int) -> list[PlannedFault]:
     """Return planned membership changes that always leave some host able to take slots.
 
     One host joins, and weights change in near-simultaneous pairs. In addition, either all hosts restart, or one leaves
     and one is drained.
     """
 
-    def change(kind: str, at_ms: int, other: int = 0) -> Fault:
-        return Fault(at_ms, kind, random.randrange(1000), other, random.randrange(500, 3000))
+    def change(kind: str, at_ms: int, other: int = 0) -> PlannedFault:
+        return PlannedFault(at_ms, kind, random.randrange(1000), other, random.randrange(500, 3000))
 
     moments_ms = [random.randrange(duration_ms - 3000) for _ in range(8)]
     weighed_ms = (at_ms + after_ms for at_ms in moments_ms[3:] for after_ms in (0, random.randrange(5)))
@@ -296,7 +296,7 @@ def _draw(seed: int) -> Plan:
     )
 
 
-def are_all_planned(faults: Iterable[Fault]) -> bool:
+def are_all_planned(faults: Iterable[PlannedFault]) -> bool:
     """Return whether all of these are changes that operators plan, so that no call may fail."""
     return all(fault.kind in {*PLANNED, "move_cluster"} for fault in faults)
 
@@ -342,19 +342,19 @@ def _choose_swarm(random: Random, theme: str, kinds: Kinds) -> Kinds:
     return found
 
 
-def generate_faults(random: Random, kinds: Kinds, counts: tuple[int, int], duration_ms: int) -> list[Fault]:
+def generate_faults(random: Random, kinds: Kinds, counts: tuple[int, int], duration_ms: int) -> list[PlannedFault]:
     """Generate `randrange(*counts)` faults that start within `duration_ms`."""
     return [_generate_fault(random, kinds, duration_ms) for _ in range(random.randrange(*counts))]
 
 
-def _generate_fault(random: Random, kinds: Kinds, duration_ms: int) -> Fault:
+def _generate_fault(random: Random, kinds: Kinds, duration_ms: int) -> PlannedFault:
     kind = random.choices(list(kinds), [weight for weight, _, _ in kinds.values()])[0]
     _, shortest, longest = kinds[kind]
     for_ms = random.randrange(shortest, longest) if longest > shortest else shortest
-    return Fault(random.randrange(duration_ms), kind, random.randrange(1000), random.randrange(1 << 16), for_ms)
+    return PlannedFault(random.randrange(duration_ms), kind, random.randrange(1000), random.randrange(1 << 16), for_ms)
 
 
-def _cluster_faults(random: Random, faults: list[Fault], duration_ms: int) -> list[Fault]:
+def _cluster_faults(random: Random, faults: list[PlannedFault], duration_ms: int) -> list[PlannedFault]:
     """Cluster the start times around a few instants, since rare bugs need overlapping faults."""
     moments = [random.randrange(duration_ms - 1000) for _ in range(random.randrange(1, 4))]
     return [evolve(fault, at_ms=random.choice(moments) + random.randrange(1000)) for fault in faults]

@@ -5,22 +5,20 @@ neighbor. Replicas use the embedded engine, so a slow leader triggers elections.
 """
 
 import asyncio
-from collections.abc import Callable, Sequence
-from random import Random
+from collections.abc import Callable
+from typing import Any, override
 
-from attrs import define, field, frozen
+from attrs import frozen
 
-from callboard.core.state.slot_records import HandoffSettings, HostRecord
+from callboard.core.state.slot_records import HostRecord
 from callboard.core.state.versions import Policy
 from callboard.host.placement.driver import HostRunner
-from callboard.server.replica import Replica
 from callboard.server.settings import HostServiceSettings
-from callboard.system import System
-from callboard.testing.virtual_time import Process, Processor, VirtualLoop, advance
+from callboard.testing.simulated_cluster import HOST_PORT, NodeProcess, SimulatedCluster
+from callboard.testing.virtual_time import Processor, advance
 from harness.checkers.violation import PropertyViolation
 from harness.cluster.no_actors import NoActors
 from harness.simulation.environment.embedded import EmbeddedGroup
-from harness.simulation.environment.replicas import PORT, make_replica
 from harness.simulation.environment.transport import CountingNetwork
 from harness.simulation.goals import DiskGoal
 
@@ -32,38 +30,17 @@ SLOWDOWN = 10
 BEFORE_S, SLOW_S, RECOVERY_S = 20, 20, 20
 
 
-@define(eq=False)
-class StarvedCluster:
-    """A cluster whose replicas share one CPU. Must be created in a running `VirtualLoop`."""
+class StarvedCluster(SimulatedCluster):
+    """A cluster whose replicas share one CPU. Must be created on virtual time."""
 
-    handoff: HandoffSettings = field(factory=HandoffSettings)
-    loop: VirtualLoop = field(init=False)
-    processor: Processor = field(init=False)
-    network: CountingNetwork = field(init=False)
-    group: EmbeddedGroup = field(init=False)
-    replicas: dict[str, Process] = field(init=False, factory=dict)
-    servers: dict[str, Replica] = field(init=False, factory=dict)
-    hosts: list[HostRunner] = field(init=False, factory=list)
-    processes: list[Process] = field(init=False, factory=list)
+    log: EmbeddedGroup
 
-    def __attrs_post_init__(self) -> None:
-        loop = asyncio.get_running_loop()
-        assert isinstance(loop, VirtualLoop)
-        self.loop = loop
+    def __init__(self, host_service: HostServiceSettings | None = None, seed: int = 0) -> None:
+        super().__init__(seed, REPLICAS, host_service or HostServiceSettings())
         self.processor = Processor(CALLBACK_MS)
-        self.network = CountingNetwork(self.random("network"), lambda *_: None)
-        self.group = EmbeddedGroup(self, self.network.tcp)
-
-    # -- embedded.Owner interface --
-
-    @property
-    def replica_names(self) -> Sequence[str]:
-        """The names of all replicas."""
-        return REPLICAS
-
-    def random(self, what: str) -> Random:
-        """Return a seeded random generator for the given purpose."""
-        return Random(what)
+        self.network = network = CountingNetwork(self.random("network"), lambda *_: None)
+        self.log = EmbeddedGroup(self, network.tcp)
+        self.hosts: list[HostRunner] = []
 
     def record_goal(self, situation: DiskGoal) -> None:
         """Do nothing: this simulation has no coverage goals."""
@@ -72,48 +49,33 @@ class StarvedCluster:
         """End the run."""
         raise PropertyViolation(name, text)
 
-    def kill_replica(self, name: str) -> None:
-        """Do nothing: this simulation injects no crashes."""
-
+    @override
     def start_replica(self, name: str) -> None:
-        """Start a replica on the shared processor."""
-        process = self.replicas[name] = Process(name)
-        self.processes.append(process)
-        process.processor = self.processor
-        system = System(self.network.transport(name), self.loop, self.random(name), cpu_s=float)
-        self.servers[name] = make_replica(
-            name,
-            REPLICAS,
-            system,
-            lambda state_machine: self.group.build_engine(name, state_machine),
-            host_service=HostServiceSettings(handoff=self.handoff),
-        )
-        process.start(self.servers[name].start())
-
-    # -- hosts -------------------------------------------------------------------------------------------------------
+        super().start_replica(name)
+        self.replicas[name].processor = self.processor
 
     async def start(self, hosts: int) -> None:
         """Start replicas, then hosts."""
         for name in REPLICAS:
             self.start_replica(name)
-        await self.wait_until(lambda: any(server.leads() for server in self.servers.values()))
-        joining = []
-        for number in range(hosts):
-            name, slots = f"h{number}", NoActors()
-            record = HostRecord(name, f"{name}:7301", ("Cart",), process="-")
-            slots.runner = HostRunner(
-                cluster=[f"{each}:{PORT}" for each in REPLICAS],
-                namespace=NAMESPACE,
-                policy=Policy.EXCLUSIVE,
-                record=record,
-                apply_effect=slots.apply_effect,
-                system=System(self.network.transport(name), self.loop, self.random(name), process_id=int),
-            )
-            self.hosts.append(slots.runner)
-            process = Process(name)
-            self.processes.append(process)
-            joining.append(process.start(slots.runner.start()))
+        await self.wait_until(lambda: self.leader() is not None)
+        joining = [self.add_host(NoActors()) for _ in range(hosts)]
         await self.wait_until(lambda: all(each.done() for each in joining))
+
+    def add_host(self, slots: NoActors, **options: Any) -> asyncio.Task[None]:
+        """Start a host without actors, and return the task that ends when it has joined."""
+        name = f"h{len(self.hosts)}"
+        slots.runner = HostRunner(
+            cluster=self.addresses.split(","),
+            namespace=NAMESPACE,
+            policy=Policy.EXCLUSIVE,
+            record=HostRecord(name, f"{name}:{HOST_PORT}", ("Cart",), process="-"),
+            apply_effect=slots.apply_effect,
+            system=self.make_system(name),
+            **options,
+        )
+        self.hosts.append(slots.runner)
+        return self.add_process(NodeProcess, name).start(slots.runner.start())
 
     async def wait_until(self, condition: Callable[[], bool]) -> None:
         """Let time pass until the condition holds, for two minutes at most."""
@@ -124,7 +86,7 @@ class StarvedCluster:
     def measure_served_percent(self) -> int:
         """Return the share of slots that some host holds under a lease."""
         served = sum(run.count for host in self.hosts for run in host.protocol.live_runs())
-        return 100 * served >> HostServiceSettings().slot_bits
+        return 100 * served >> self.host_service.slot_bits
 
     async def watch_served_percent(self, duration_s: int) -> int:
         """Sample the share of served slots every second, and return the lowest."""
@@ -160,5 +122,4 @@ async def starve(hosts: int, callback_ms: float, watch_s: int) -> Recovery:
         served = await cluster.watch_served_percent(watch_s)
         return Recovery(served, sum(host.protocol.incarnation > hosts for host in cluster.hosts))
     finally:
-        for process in cluster.processes:
-            process.kill()
+        cluster.end()

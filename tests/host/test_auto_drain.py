@@ -19,7 +19,8 @@ from callboard.host.monitoring import probes as host_probes
 from callboard.protos.generated import admin_pb2
 from callboard.server.hosts.metrics import HostNamespaceCollector
 from callboard.testing import ActorTestCluster
-from callboard.testing.cluster import ADMIN, NAMESPACE, REPLICA_PORT
+from callboard.testing.cluster import NAMESPACE
+from callboard.testing.simulated_cluster import ADMIN, REPLICA_PORT
 from callboard.testing.virtual_time import Processor, compute, current_process
 from callboard.transport.identity import HostIdentity
 from harness.cluster.certificates import CertificateAuthority
@@ -211,7 +212,7 @@ async def test_disabling_auto_drain_readmits_faulty_host_but_still_reports_it(wi
         without_store.add("host-1")
         await cluster.until(lambda: bool(list_drained(cluster)))
         await cluster.kill("replica-1")
-        cluster._host_service_settings = evolve(cluster._host_service_settings, auto_drain=False)
+        cluster._simulated.host_service = evolve(cluster._simulated.host_service, auto_drain=False)
         await cluster.start_replica("replica-1")
         await cluster.advance(12_000)
         assert not get_namespace(cluster).drains

@@ -19,7 +19,8 @@ from callboard.host import Actor, OutcomeUnknownError, OwnedKey, RuntimeLimits, 
 from callboard.host.actor.owned import KeyQuery
 from callboard.protos.generated import admin_pb2
 from callboard.testing import ActorTestCluster
-from callboard.testing.cluster import ADMIN, NAMESPACE, REPLICA_PORT
+from callboard.testing.cluster import NAMESPACE
+from callboard.testing.simulated_cluster import ADMIN, REPLICA_PORT
 from callboard.testing.virtual_time import Processor, compute, current_process
 from callboard.transport import StatusError
 from spec.model.balancing import list_overloaded

@@ -14,10 +14,10 @@ from callboard.host.client.client import Client
 from callboard.host.common.errors import NotOwnerError
 from callboard.host.common.limits import RuntimeLimits
 from callboard.protos.generated import console_pb2, relays_pb2
+from callboard.testing.simulated_cluster import REPLICA_PORT
 from callboard.testing.virtual_time import step
 from callboard.transport import StatusError
 from harness.seeded_bugs import BUGS, inject_bug
-from harness.simulation.environment.replicas import PORT
 from tests.support.cart import Cart
 from tests.support.datacenter import open_datacenter
 
@@ -108,7 +108,7 @@ async def test_redirect_to_foreign_cluster_is_rejected(has_met_cluster: bool) ->
         await center.start_host("h1", "p", MemoryStore())
         if has_met_cluster:
             assert await add_to_all(web := await center.start_router("p")) == {1}
-        await (await former.wait_for_leader_epoch()).proposer.propose(EndGroup("next", (f"s:{PORT}",)))
+        await (await former.wait_for_leader_epoch()).proposer.propose(EndGroup("next", (f"s:{REPLICA_PORT}",)))
         if not has_met_cluster:
             web = await center.start_router("p")
         with pytest.raises(TimeoutError):
@@ -121,11 +121,11 @@ async def test_redirect_to_foreign_cluster_is_rejected(has_met_cluster: bool) ->
 async def test_follower_does_not_relay_to_foreign_cluster() -> None:
     async with open_datacenter() as center:
         stranger = await center.start_cluster("s")
-        leader = await center.start_cluster("p1 p2 p3", dial=(("p1", f"s:{PORT}"),))
+        leader = await center.start_cluster("p1 p2 p3", dial=(("p1", f"s:{REPLICA_PORT}"),))
         await center.start_host("h1", "p2", MemoryStore())
         assert leader.fitness.state.step_downs == 1, "the unreachable leader must step down exactly once"
         assert not stranger.state.host_namespaces
-        channel = center.network.transport("p3").dial(f"s:{PORT}", message_bytes=1 << 20)
+        channel = center.network.transport("p3").dial(f"s:{REPLICA_PORT}", message_bytes=1 << 20)
         for method, request in (
             ("console.v1.Console/Ask", console_pb2.Question(method="state", cluster_id="p")),
             ("relays.v1.Upgrade/Report", relays_pb2.KnownLevel(cluster_id="p")),
@@ -208,7 +208,7 @@ async def test_clients_with_one_replica_address_keep_working_after_cluster_resiz
         host, web = await center.start_host("h1", "p", MemoryStore()), await center.start_router("p")
         assert await add_to_all(web) == {1}
         await (await successor.wait_for_leader_epoch()).proposer.propose(AwaitState("next"))
-        end = EndGroup(successor.state.awaiting, (f"q:{PORT}",))
+        end = EndGroup(successor.state.awaiting, (f"q:{REPLICA_PORT}",))
         await (await former.wait_for_leader_epoch()).proposer.propose(end)
         await successor.admin.restorer.restore(encode_state(former.state), 0)
         await asyncio.sleep(10)

@@ -69,12 +69,12 @@ async def test_replaced_host_rejoins_when_name_is_free() -> None:
         host, twin = cluster.hosts[REMOVED], cluster._start_process("twin")
         other = Host(
             listen="twin:7301",
-            cluster=cluster._cluster,
+            cluster=cluster._simulated.addresses,
             actors=[Cart],
             name=REMOVED,
             namespace=NAMESPACE,
             store=host.store,
-            system=cluster._make_system("twin"),
+            system=cluster._simulated.make_system("twin"),
         )
         await cluster.run(twin.start(other.start()))
         await cluster.until(
@@ -99,12 +99,12 @@ async def test_host_waits_to_rejoin_each_time_its_name_is_taken() -> None:
             process = cluster._start_process(name)
             other = Host(
                 listen=f"{name}:7301",
-                cluster=cluster._cluster,
+                cluster=cluster._simulated.addresses,
                 actors=[Cart],
                 name=REMOVED,
                 namespace=NAMESPACE,
                 store=host.store,
-                system=cluster._make_system(name),
+                system=cluster._simulated.make_system(name),
             )
             await cluster.run(process.start(other.start()))
             await cluster.advance(10_000)

@@ -22,20 +22,17 @@ async def test_a_replica_without_a_quorum_closes_host_streams() -> None:
     cluster = StarvedCluster()
     try:
         await cluster.start(hosts=4)
-        host = next(
-            each for each in cluster.hosts if not each.connection.address.startswith(f"{cluster.group.leader}:")
-        )
+        host = next(each for each in cluster.hosts if not each.connection.address.startswith(f"{cluster.log.leader}:"))
         name = host.connection.address.partition(":")[0]
         for other in cluster.replicas.keys() - {name}:
             cluster.replicas[other].freeze()
         await cluster.wait_until(lambda: not host.connection.address.startswith(name))
         assert "cannot reach a quorum" in host.no_contact
-        replica = cluster.servers[name]
+        replica = cluster.replicas[name].replica
         assert replica.metrics.registry.get_sample_value("callboard_replica_degraded", {"condition": "no_quorum"}) == 1
         assert "2 of 3 replicas" in str(replica.explain_not_ready())
     finally:
-        for process in cluster.processes:
-            process.kill()
+        cluster.end()
 
 
 @pytest.mark.slow

@@ -7,7 +7,8 @@ import pytest
 from attrs import evolve
 
 from callboard.testing import ActorTestCluster
-from callboard.testing.cluster import REPLICA_PORT, STEADY
+from callboard.testing.cluster import STEADY
+from callboard.testing.simulated_cluster import REPLICA_PORT
 from tests.support.cart import Cart
 
 LEADER, FOLLOWERS = "replica-1", ("replica-2", "replica-3")

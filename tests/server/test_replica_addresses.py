@@ -14,7 +14,8 @@ from callboard.host.placement.driver import HostRefusedError
 from callboard.server.group import GroupView
 from callboard.server.leader.port_probes import AWAIT_PEERS_S
 from callboard.testing import ActorTestCluster
-from callboard.testing.cluster import NAMESPACE, REPLICA_PORT
+from callboard.testing.cluster import NAMESPACE
+from callboard.testing.simulated_cluster import REPLICA_PORT, SimulatedCluster
 from tests.support.cart import Cart
 from tests.support.datacenter import open_datacenter
 
@@ -102,10 +103,12 @@ async def test_address_is_learned_once_reachable() -> None:
 @pytest.mark.parametrize("seed", REPLICAS[:2])
 async def test_clients_survive_loss_of_only_configured_replica(seed: str, monkeypatch: pytest.MonkeyPatch) -> None:
     async with ActorTestCluster([Cart], hosts=1, replicas=3) as cluster, AsyncExitStack() as stack:
-        monkeypatch.setattr(ActorTestCluster, "_cluster", f"{seed}:{REPLICA_PORT}")
+        monkeypatch.setattr(SimulatedCluster, "addresses", f"{seed}:{REPLICA_PORT}")
         await cluster.add_host("late")
         host = cluster.hosts["late"]
-        router = Router(cluster=cluster._cluster, namespace=NAMESPACE, system=cluster._make_system("outside"))
+        router = Router(
+            cluster=cluster._simulated.addresses, namespace=NAMESPACE, system=cluster._simulated.make_system("outside")
+        )
         await cluster.run(stack.enter_async_context(router))
         await cluster.advance(5000)
         incarnation = host._membership.incarnation
@@ -113,7 +116,7 @@ async def test_clients_survive_loss_of_only_configured_replica(seed: str, monkey
         await cluster.advance(20_000)
         assert (host._membership.incarnation, host._membership.get_contact()[0]) == (incarnation, True)
         assert router._watch.watched is not None
-        assert router._watch.watched.replica in set(ADDRESSES) - {cluster._cluster}
+        assert router._watch.watched.replica in set(ADDRESSES) - {cluster._simulated.addresses}
         await cluster.run(stack.aclose())
 
 
@@ -122,7 +125,7 @@ async def test_complete_address_list_is_not_extended(monkeypatch: pytest.MonkeyP
     """A host configured with an address for each replica must add no others, because those addresses may be proxies."""
     async with ActorTestCluster([Cart], hosts=1, replicas=3) as cluster:
         given = (ADDRESSES[0], "proxy-2:1", "proxy-3:1")
-        monkeypatch.setattr(ActorTestCluster, "_cluster", ",".join(given))
+        monkeypatch.setattr(SimulatedCluster, "addresses", ",".join(given))
         await cluster.add_host("late")
         await cluster.advance(5000)
         assert cluster.hosts["late"]._membership.runner.connection.replicas.addresses == given
@@ -130,7 +133,7 @@ async def test_complete_address_list_is_not_extended(monkeypatch: pytest.MonkeyP
 
 async def test_loopback_host_is_rejected() -> None:
     async with ActorTestCluster([Cart], hosts=1, replicas=3) as cluster:
-        system = cluster._make_system("beside")
+        system = cluster._simulated.make_system("beside")
         host = Host(actors=[Cart], cluster=ADDRESSES[0], namespace=NAMESPACE, store=cluster.store, system=system)
         with pytest.raises(HostRefusedError, match=r"advertises 127\.0\.0\.1:\d+, which other machines cannot dial"):
             await cluster.run(host.start())
@@ -148,7 +151,7 @@ async def test_loopback_and_remote_hosts_do_not_mix(order: int) -> None:
                 cluster=ADDRESSES[0],
                 namespace=NAMESPACE,
                 store=cluster.store,
-                system=cluster._make_system(node),
+                system=cluster._simulated.make_system(node),
             )
             for node in ("127.0.0.1", "192.0.2.7")[::order]
         )

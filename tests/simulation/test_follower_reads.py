@@ -4,19 +4,18 @@ import asyncio
 
 from callboard.consensus.pysyncobj_engine.options import CoreSettings
 from callboard.protos.generated import admin_pb2
+from callboard.testing.simulated_cluster import REPLICA_PORT
 from harness.simulation.environment.embedded import EmbeddedGroup
 from harness.simulation.environment.logs import capture_logs
 from harness.simulation.environment.perturbations import PerturbedLoop
-from harness.simulation.environment.replicas import PORT
 from harness.simulation.environment.world import World
 from harness.simulation.plan import Plan
-from harness.simulation.workloads.operators import ask
 from harness.simulation.workloads.standard import StandardWorld
 
 
 async def list_members(world: World, replica: str) -> list[str]:
     request = admin_pb2.ListMembersRequest(namespace="shop", linearizable=True)
-    reply = admin_pb2.ListMembersReply.FromString(await ask(world, f"{replica}:{PORT}", "ListMembers", request))
+    reply = admin_pb2.ListMembersReply.FromString(await world.ask(f"{replica}:{REPLICA_PORT}", "ListMembers", request))
     return [each.name for each in reply.members]
 
 
@@ -48,7 +47,7 @@ async def read_after_restart(world: World) -> list[str]:
     # While that reply is in flight, a removal commits and the second read begins.
     world.replicas[other].thaw()
     await asyncio.sleep(0.015)
-    await ask(world, f"{leader}:{PORT}", "RemoveHost", admin_pb2.RemoveHostRequest(namespace="shop", host="h1"))
+    await world.ask(f"{leader}:{REPLICA_PORT}", "RemoveHost", admin_pb2.RemoveHostRequest(namespace="shop", host="h1"))
     members = await list_members(world, follower)
     await asyncio.gather(first, return_exceptions=True)
     return members

@@ -13,23 +13,22 @@ STEP_MS = 50
 async def freeze_leader(after_ms: int) -> bool:
     """Freeze the leader, check that all leases stay valid, and return whether any relayed host switched to it."""
     cluster = StarvedCluster()
-    cluster.processor.callback_ms = 0.02
+    cluster.processor.callback_ms, handoff = 0.02, cluster.host_service.handoff
     try:
         await cluster.start(hosts=8)
         await advance(after_ms)
-        leader, switched = cluster.group.leader, False
+        leader, switched = cluster.log.leader, False
         assert leader is not None
         relayed = [host for host in cluster.hosts if not host.connection.address.startswith(leader)]
         cluster.replicas[leader].freeze()
-        for _ in range(cluster.handoff.lease_ms // STEP_MS):
+        for _ in range(handoff.lease_ms // STEP_MS):
             await advance(STEP_MS)
             switched |= any(host.connection.address.startswith(leader) for host in relayed)
             for host in cluster.hosts:
-                assert (host.protocol.lease_remaining_ms(cluster.loop.now_ms()) or 0) > cluster.handoff.margin_ms
+                assert (host.protocol.lease_remaining_ms(cluster.loop.now_ms()) or 0) > handoff.margin_ms
         return switched
     finally:
-        for process in cluster.processes:
-            process.kill()
+        cluster.end()
 
 
 @pytest.mark.slow

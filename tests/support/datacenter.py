@@ -16,14 +16,14 @@ from callboard.system import System
 from callboard.testing.cluster import STEADY
 from callboard.testing.network import Network
 from callboard.testing.shared_log import SharedLog
+from callboard.testing.simulated_cluster import join_addresses, make_replica
 from callboard.testing.virtual_time import Process, get_virtual_loop
 from callboard.transport import Channel
-from harness.simulation.environment.replicas import PORT, make_replica
 from tests.support.cart import Cart
 
 
 def format_addresses(nodes: str) -> str:
-    return ",".join(f"{node}:{PORT}" for node in nodes.split())
+    return join_addresses(nodes.split())
 
 
 class Datacenter:
@@ -63,7 +63,7 @@ class Datacenter:
         service = HostServiceSettings(slot_bits=4, policy=self._policy, replicas=dial)
         for name in names:
             build = partial(log.build_engine, name)
-            replicas.append(make_replica(name, names, self._boot(name), build, host_service=service, **settings))
+            replicas.append(make_replica(name, self._boot(name), build, names, host_service=service, **settings))
             self.processes[name].at_exit(partial(log.on_crash, name))
             await self.processes[name].start(replicas[-1].start())
         log.elect(names[0])

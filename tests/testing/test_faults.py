@@ -23,7 +23,8 @@ from callboard.host.placement.router import TableWatch
 from callboard.protos.generated import admin_pb2
 from callboard.server.admin.service import SERVICE
 from callboard.testing import ActorTestCluster, settle
-from callboard.testing.cluster import CLIENT, NAMESPACE, OPERATOR
+from callboard.testing.cluster import CLIENT, NAMESPACE
+from callboard.testing.simulated_cluster import OPERATOR
 from callboard.transport import Code, Reason, Status, StatusError
 from tests.support.cart import Cart
 from tests.support.replicas import LONG_TIMEOUTS

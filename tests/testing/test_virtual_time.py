@@ -212,7 +212,7 @@ def test_a_deadlock_reports_task_names() -> None:
 
 
 def test_a_livelock_reports_task_names(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(virtual_time, "ROUNDS_MAX", 1000)
+    monkeypatch.setattr("callboard.testing.virtual_time.loop.ROUNDS_MAX", 1000)
 
     async def retry_without_a_pause() -> None:
         while True:  # noqa: ASYNC110 - this is the bug

@@ -12,10 +12,13 @@ from callboard.core.state.table_view import HostEntry, TableView
 from callboard.core.state.versions import Policy
 from callboard.host import Host
 from callboard.host.runtime.activations.grants import Placement
-from callboard.testing.virtual_time import Process, call_outside
+from callboard.testing.simulated_cluster import NodeProcess
 from harness.checkers.history import Recorder
 from harness.simulation.environment.perturbations import Perturbations
 from harness.simulation.goals import Goal
+
+CLOCK_STEP_S = 0.002
+"""Rounding tolerance for a time computed from two millisecond clock readings."""
 
 
 class Observer(Protocol):
@@ -24,6 +27,12 @@ class Observer(Protocol):
     recorder: Recorder
     perturbations: Perturbations
     store_lost: bool
+    lives: list[HostProcess]
+    grants: dict[tuple[str, int], tuple[int, HostProcess]]
+    confirmed_s: float
+
+    def now_ns(self) -> int:
+        """Return the loop's time."""
 
     def record_goal(self, situation: Goal) -> None:
         """Count a coverage goal that the run has met."""
@@ -34,18 +43,9 @@ class Observer(Protocol):
     def check_table(self, reader: str, before: int, view: TableView) -> None:
         """Check a table that replaces version `before`."""
 
-    def check_grant(self, process: HostProcess, effect: Granted) -> None:
-        """Check a grant against those of the other hosts."""
-
-    def check_lease(self, process: HostProcess, base_ms: int) -> None:
-        """Check a lease that counts from `base_ms` on the host's clock."""
-
-    def check_not_retained(self, process: HostProcess, actor_type: str, slot: int, actor_id: str | None) -> None:
-        """Check that no other host retains an admitted actor."""
-
 
 class SimulatedHost(Host):
-    """A host that checks its use of grants against `TurnsInsideGrants`, `DrainIsGiven` and `DuplicateWindow`."""
+    """A host that checks its grants against those of the other hosts, and its use of them against its lease."""
 
     process: HostProcess
 
@@ -86,7 +86,25 @@ class SimulatedHost(Host):
             self._held.update(dict.fromkeys(_list_slots(span), span.fence))
             slots = {"actor_type": span.actor_type, "first": span.first, "count": span.count}
             self.process.note("granted", **slots, since=span.since, fence=span.fence)
-        call_outside(self.process.world.check_grant, self.process, effect)
+            if self._policy is Policy.EXCLUSIVE and not effect.again:
+                for place in _list_slots(span):
+                    self._check_grant(place, span.fence)
+
+    def _check_grant(self, place: tuple[str, int], fence: int) -> None:
+        """Check `SingleActivation` and `FenceMonotonic`: no other host holds this slot, and its tokens rise."""
+        world = self.process.world
+        last_fence, last_owner = world.grants.get(place, (0, None))
+        if fence <= last_fence:
+            self._report_violation("FenceMonotonic", f"gets {place} under fence {fence} after {last_fence}")
+        for other in self._list_others():
+            if other.holds(*place):
+                self._report_violation("SingleActivation", f"and {other.name} both may serve {place}")
+            elif other is last_owner and not other.leaving and other.lease_is_over():
+                world.record_goal(Goal.GRANTED_WHILE_RETAINED)
+        world.grants[place] = fence, self.process
+
+    def _list_others(self) -> list[HostProcess]:
+        return [other for other in self.process.world.lives if other.alive and other is not self.process]
 
     def _on_grant_ended(self, effect: Ended) -> None:
         if effect.reason is EndReason.LEASE:
@@ -123,7 +141,10 @@ class SimulatedHost(Host):
                 )
             times = protocol.settings
             self._check_lease(protocol, now_ms + times.drain_ms + times.margin_ms, "DrainIsGiven")
-            call_outside(self.process.world.check_not_retained, self.process, actor_type, slot, actor_id)
+            for other in self._list_others():
+                if actor_id in other.retained(actor_type, slot):
+                    text = f"admits {actor_type}/{actor_id} while {other.name} retains it"
+                    self._report_violation("SingleActivation", text)
         return admitted
 
     def passes_lease_check(self, grant: HeldGrant, now_ms: int) -> bool:
@@ -157,7 +178,12 @@ class SimulatedHost(Host):
             text = f"acts up to {until_ms} ms, {limit_ms} ms or more after the last acknowledged renewal"
             self._report_violation(name if self._policy is Policy.EXCLUSIVE else "DuplicateWindow", text)
         elif base_ms is not None and self._policy is Policy.EXCLUSIVE:
-            call_outside(self.process.world.check_lease, self.process, base_ms)
+            # Unless a quorum confirmed the leader after the request, the next leader might not wait for the lease.
+            age_s = (self.process.now_ms() - base_ms) / 1000 / self.process.clock_rate
+            early_s = self.process.world.now_ns() / 1e9 - age_s - self.process.world.confirmed_s
+            if early_s > CLOCK_STEP_S:
+                text = f"has a lease that begins {early_s * 1000:.0f} ms after the last quorum check"
+                self._report_violation("GoneImpliesLeaseExpired", text)
 
     def _report_violation(self, name: str, text: str) -> None:
         self.process.world.report_violation(name, f"{self.name} {text}")
@@ -167,13 +193,10 @@ def _list_slots(span: HeldSpan | SlotRun) -> list[tuple[str, int]]:
     return [(span.actor_type, slot) for slot in range(span.first, span.first + span.count)]
 
 
-class HostProcess(Process):
+class HostProcess(NodeProcess):
     """A host process, from start to exit."""
 
-    node: str
-    """Where the process runs."""
     host: SimulatedHost
-    program: asyncio.Task[None]
     world: Observer
     random: Random
     background: set[asyncio.Task[None]]

@@ -12,13 +12,12 @@ from callboard import port_probe
 from callboard.host.placement.driver import HOST_STREAM
 from callboard.protos.generated.host_pb2 import HostMessage
 from callboard.testing.network import CONNECTION_RESET, ClientEnd, Network
+from callboard.testing.simulated_cluster import OPERATOR
 from callboard.transport import Channel, Code, ServerCall, Service, Status, StreamMethod, Transport
 from harness.simulation.environment.perturbations import Perturbation, Perturbations
 from harness.simulation.environment.tcp import Tcp
 from harness.simulation.monitors.retries import RetryMonitor, Waste
 
-OPERATOR = "operator"
-"""The node of all operators. No fault cuts it off."""
 BROKEN_SHARE = 0.02
 """Probability of a stream reset after a read, relative to `cancel_percent`. Low, since most reads are renewals."""
 

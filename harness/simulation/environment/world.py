@@ -1,4 +1,4 @@
-"""One simulated cluster: replicas, hosts, routers and sidecars as processes of one event loop."""
+"""The simulator's cluster: a `SimulatedCluster` with sidecars, perturbations, supervised hosts and monitors."""
 
 import asyncio
 import signal
@@ -6,12 +6,11 @@ from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from random import Random
-from typing import Any, ClassVar, cast
+from typing import Any, ClassVar, cast, override
 
-from attrs import define, field
+from attrs import define, evolve, field
 
 from callboard.consensus.interface import ApplyResult, Engine, ProposalError, ReadFailed
-from callboard.core.hosts.host_events import Granted
 from callboard.core.state.commands import ConfirmEpoch, decode_request
 from callboard.core.state.records import CommandResult, ReplicatedState
 from callboard.core.state.slot_records import HostMember, HostNamespace, Tombstone
@@ -20,12 +19,11 @@ from callboard.core.state.versions import Policy
 from callboard.host import Actor, Client, HostRefusedError, HostSettings, Router, StoreError
 from callboard.host.client.settings import CallSettings
 from callboard.host.common.limits import ReminderSettings, RuntimeLimits
-from callboard.server.replica import Replica
 from callboard.server.settings import HostServiceSettings
 from callboard.server.state_machine import ReplicatedStateMachine
 from callboard.system import System
 from callboard.testing.shared_log import SharedLog
-from callboard.testing.store_link import StoreFaults
+from callboard.testing.simulated_cluster import NodeProcess, ReplicaProcess, SimulatedCluster, join_addresses
 from callboard.testing.virtual_time import START_S, Process, call_outside, current_process
 from harness.checkers.history import Recorder
 from harness.checkers.violation import PropertyViolation
@@ -34,7 +32,6 @@ from harness.dapr.modern import ModernSidecar
 from harness.simulation.environment.embedded import EmbeddedGroup
 from harness.simulation.environment.hosts import HostProcess, SimulatedHost
 from harness.simulation.environment.perturbations import Perturbation, Perturbations, PerturbedLoop
-from harness.simulation.environment.replicas import PORT, make_replica
 from harness.simulation.environment.sidecars import SERVICE, TYPE_SETS, SidecarProcess, Sidecars
 from harness.simulation.environment.store import SharedStore, StoreClient
 from harness.simulation.environment.transport import CountingNetwork, PerturbedTransport
@@ -46,24 +43,13 @@ from harness.workloads.catalog import list_actors
 
 NEW_REPLICAS = ("m1", "m2", "m3")
 """The replica group that a cluster move targets."""
-STORE = "store"
-"""The node of the state store."""
 CALLS = CallSettings(timeout_ms=4000)
 IDLE_CHECK_MS = 1000
 """`RuntimeLimits.idle_check_ms` for simulated hosts."""
-CLOCK_STEP_S = 0.002
-"""Rounding tolerance for a time computed from two millisecond clock readings."""
 REMINDERS = ReminderSettings(scan_ms=3000, retry_ms=200, retry_max_ms=2000)
 MISDIRECTED = {Goal.EARLY_CALL, Goal.LATE_CALL, Goal.LEASE_CHECK_FAILED, Goal.LEASE_OVER, Goal.STALE_FENCE}
 TURN = "coro=<TurnExecutor._run_turn()"
 """Identifies a turn's task in its repr."""
-
-
-class ReplicaProcess(Process):
-    """A replica process, from start to exit."""
-
-    replica: Replica
-    program: asyncio.Task[None]
 
 
 class SimulatedRouter(Router):
@@ -79,11 +65,10 @@ class SimulatedRouter(Router):
         self.version = view.version
 
 
-class RouterProcess(Process):
+class RouterProcess(NodeProcess):
     """A process that only calls actors."""
 
     router: SimulatedRouter
-    program: asyncio.Task[None]
 
 
 @define(eq=False)
@@ -156,7 +141,7 @@ class ObservedEngine:
 
 
 @define(eq=False)
-class World(ABC):
+class World(SimulatedCluster, ABC):
     """Manages the processes of a run. Must be created in a running `PerturbedLoop`.
 
     A subclass supplies the workload: `actor_types`, `owned_functions`, `call_actors` and `operate`.
@@ -180,10 +165,6 @@ class World(ABC):
     elsewhere: dict[str, tuple[SharedLog, LogChecker]] = field(init=False, factory=dict)
     """During and after a cluster move: the inactive group's log and checker, by replica name."""
     store: SharedStore = field(init=False)
-    store_faults: dict[str, StoreFaults] = field(init=False, factory=dict)
-    """By node."""
-    replicas: dict[str, ReplicaProcess] = field(init=False, factory=dict)
-    """The latest process of each replica, by name."""
     hosts: dict[str, HostProcess] = field(init=False, factory=dict)
     """The latest process of each host, by name. It is restarted if it exits."""
     lives: list[HostProcess] = field(init=False, factory=list)
@@ -202,8 +183,8 @@ class World(ABC):
     """Ids of operator requests that were reported as not executed."""
     restores: int = 0
     """How often a backup was restored into new replicas."""
-    others: list[Process] = field(init=False, factory=list)
-    """Processes that belong to another cluster or namespace."""
+    others: int = 0
+    """How many processes of other clusters and namespaces have started."""
     store_taken: bool = False
     """Whether another cluster took the state store, now or earlier."""
     store_lost: bool = False
@@ -225,17 +206,17 @@ class World(ABC):
     """When each version of the hosts' table was committed."""
     key_fences: dict[str, int] = field(init=False, factory=dict)
     """The fencing token of each owned key's last start."""
+    grants: dict[tuple[str, int], tuple[int, HostProcess]] = field(init=False, factory=dict)
+    """The fencing token and the host of the latest grant, by actor type and slot."""
     violation: asyncio.Future[PropertyViolation] = field(init=False)
     """Resolves with the first violation."""
     _most_run: bool = field(init=False, default=False)
     """Whether a majority of replicas is running."""
-    _fences: dict[tuple[str, int], int] = field(init=False, factory=dict)
-    """The highest fencing token granted, by actor type and slot."""
-    _owners: dict[tuple[str, int], HostProcess] = field(init=False, factory=dict)
-    """The latest grantee of each slot."""
 
     def __attrs_post_init__(self) -> None:
-        loop = asyncio.get_running_loop()
+        plan, loop = self.plan, asyncio.get_running_loop()
+        service = HostServiceSettings(policy=plan.policy, slot_bits=plan.slot_bits, handoff=plan.handoff)
+        super().__init__(plan.seed, self._first_replicas, service)
         assert isinstance(loop, PerturbedLoop)
         self.loop = loop
         self.confirmed_s = loop.time()
@@ -248,11 +229,11 @@ class World(ABC):
         self.network.replica_names = [*self._first_replicas, *NEW_REPLICAS]
         self.store = SharedStore(f"store-{self.plan.seed}")
         if self.plan.embedded is None:
-            self.log = SharedLog(self.random("log"), self.replica_names, self.reachable, self.plan.log)
+            self.log = self.make_shared_log(plan.log)
         else:
             self.log = EmbeddedGroup(self, self.network.tcp, settings=self.plan.embedded)
         self.checker = LogChecker(self.record_goal)
-        self.sidecars = Sidecars(tuple(self.cluster.split(",")))
+        self.sidecars = Sidecars(tuple(self.addresses.split(",")))
 
     # -- the workload --------------------------------------------------------------------------------------------------
 
@@ -282,29 +263,19 @@ class World(ABC):
         hosts = [life.host.client for life in self.lives if life.protocol is not None]
         return sum(client._invoker.stats.retried for client in (*hosts, *(each.router.client for each in self.routers)))  # noqa: SLF001
 
-    def random(self, what: str) -> Random:
-        """Return a separate seeded generator for `what`, so that unrelated changes do not shift its sequence."""
-        return Random(f"{self.plan.seed} {what}")
-
-    def now_ns(self) -> int:
-        """Return the simulation time, unaffected by process clock drift."""
-        return round(call_outside(self.loop.time) * 1_000_000_000)
-
     def now_s(self) -> float:
         """Return the simulated seconds since the run started."""
         return call_outside(self.loop.time) - START_S
 
-    def _make_system(self, node: str, life: int) -> System:
-        return System(
-            PerturbedTransport(node, self.network, self.perturbations, self.quiet),
-            self.loop,
-            self.random(f"{node} {life}"),
-            process_id=int,
-            cpu_s=lambda: self.loop.computed_s,
-            read_memory=tuple,
+    @override
+    def make_system(self, node: str, random: Random | None = None) -> System:
+        return evolve(
+            super().make_system(node, random),
+            transport=PerturbedTransport(node, self.network, self.perturbations, self.quiet),
             abort_process=lambda: self.report_violation("NoUnexpectedErrors", f"{node} aborts its process"),
         )
 
+    @override
     def _clock_rate(self, name: str) -> float:
         error = self.plan.clock_error_ppm / 1_000_000
         return 1 + self.random(f"clock of {name}").uniform(-error, error)
@@ -312,61 +283,34 @@ class World(ABC):
     # -- replicas ------------------------------------------------------------------------------------------------------
 
     @property
-    def replica_names(self) -> list[str]:
-        """The names of all replicas, which are their nodes too."""
-        return [*self._first_replicas, *(NEW_REPLICAS if self.elsewhere else ())]
-
-    @property
     def _first_replicas(self) -> list[str]:
         return [f"r{number}" for number in range(1, self.plan.replicas + 1)]
 
-    @property
-    def cluster(self) -> str:
-        """The addresses of all replicas."""
-        return ",".join(f"{name}:{PORT}" for name in self.replica_names)
-
-    def reachable(self, sender: str, receiver: str) -> bool:
-        """Return whether consensus messages currently get from `sender` to `receiver`."""
-        frozen = self.replicas[sender].frozen or self.replicas[receiver].frozen
-        return not frozen and self.network.reachable(sender, receiver)
-
     def start_replica(self, name: str) -> None:
         """Start a replica, unless it is running or permanently lost."""
-        if name in self.lost or (name in self.replicas and self.replicas[name].alive):
-            return
-        process = self.replicas[name] = ReplicaProcess(name, clock_rate=self._clock_rate(name))
-        process.program = process.start(self._serve(process))
-        self._count_replicas()
+        if name not in self.lost and name not in self.processes:
+            super().start_replica(name)
+            self._count_replicas()
 
-    async def _serve(self, process: ReplicaProcess) -> None:
-        plan, name = self.plan, process.name
-        group = NEW_REPLICAS if name in NEW_REPLICAS else self._first_replicas
-        process.replica = make_replica(
-            name,
-            group,
-            self._make_system(name, self.now_ns()),
-            lambda state_machine: self._make_engine(process, state_machine),
-            sidecars=SERVICE,
-            host_service=HostServiceSettings(policy=plan.policy, slot_bits=plan.slot_bits, handoff=plan.handoff),
-            await_restore=self.restores > 0 or name in NEW_REPLICAS,
-        )
-        await process.replica.start()
+    @override
+    def _configure_replica(self, name: str) -> dict[str, Any]:
+        peers = NEW_REPLICAS if name in NEW_REPLICAS else self._first_replicas
+        return {"peers": peers, "sidecars": SERVICE, "await_restore": self.restores > 0 or name in NEW_REPLICAS}
 
+    @override
     def _make_engine(self, process: ReplicaProcess, state_machine: ReplicatedStateMachine) -> Engine:
         engine = self.log_of(process.name).build_engine(process.name, CheckedStateMachine(self, process, state_machine))
         return cast("Engine", ObservedEngine(self, engine))
 
+    @override
     def kill_replica(self, name: str) -> None:
-        """Kill a replica, like SIGKILL."""
-        self.replicas[name].kill()
-        self.network.fail(name)
-        self.log_of(name).on_crash(name)
+        super().kill_replica(name)
         self._count_replicas()
 
     def _count_replicas(self) -> None:
         """Record when the running replicas gain or lose a majority."""
         group = [name for name in self.replica_names if self.log_of(name) is self.log]
-        running = sum(name in self.replicas and self.replicas[name].alive for name in group)
+        running = sum(name in self.processes for name in group)
         if (2 * running > len(group)) != self._most_run:
             self._most_run = not self._most_run
             self.recorder.note("most_replicas_run", holds=self._most_run)
@@ -378,7 +322,7 @@ class World(ABC):
             self.kill_replica(name)
         self.restores += 1
         seen = self.log.seen
-        self.log = SharedLog(self.random(f"log {self.restores}"), self.replica_names, self.reachable, self.plan.log)
+        self.log = self.make_shared_log(self.plan.log, f"log {self.restores}")
         self.log.seen = seen
         self.checker.reset()
         for name in self.replica_names:
@@ -395,12 +339,13 @@ class World(ABC):
     def start_new_group(self) -> str:
         """Start the target replicas of a cluster move, and return their addresses."""
         assert isinstance(self.log, SharedLog)
-        log = SharedLog(self.random("log of the new group"), NEW_REPLICAS, self.reachable, self.plan.log)
+        log = self.make_shared_log(self.plan.log, "log of the new group", NEW_REPLICAS)
         log.seen = self.log.seen
         self.elsewhere = dict.fromkeys(NEW_REPLICAS, (log, self.checker.for_successor()))
+        self.replica_names = [*self.replica_names, *NEW_REPLICAS]
         for name in NEW_REPLICAS:
             self.start_replica(name)
-        return ",".join(f"{name}:{PORT}" for name in NEW_REPLICAS)
+        return join_addresses(NEW_REPLICAS)
 
     def _has_moved(self, replica: str) -> None:
         """Make this replica's group the active one."""
@@ -411,15 +356,6 @@ class World(ABC):
     def mark_key(self, host: str, what: str) -> str:
         """Return a mark's history key. A restore can undo marks, so the key includes the restore count."""
         return f"mark/{self.restores}/{host}/{what}"
-
-    async def run_until_done[Result](
-        self, process: Process, work: Coroutine[Any, Any, Result]
-    ) -> asyncio.Task[Result] | None:
-        """Run `work` in a process, and return its finished task. None if the process dies first."""
-        task, died = process.start(work), asyncio.Event()
-        process.at_exit(died.set)
-        await asyncio.wait([task, self.loop.create_task(died.wait())], return_when=asyncio.FIRST_COMPLETED)
-        return task if process.alive else None
 
     async def stop_replica(self, name: str) -> bool:
         """Stop a replica gracefully. Return False if it died first."""
@@ -504,12 +440,6 @@ class World(ABC):
                 "TableAgreement", f"{reader} has a table that differs from committed version {view.version}"
             )
 
-    def leader(self) -> ReplicaProcess | None:
-        """Return the serving leader, if any."""
-        name = self.log.leader
-        process = None if name is None else self.replicas[name]
-        return process if process is not None and process.alive and process.replica.leads() else None
-
     def namespace(self) -> HostNamespace | None:
         """Return the latest committed state of the hosts' namespace."""
         return self.checker.state.host_namespaces.get(self.plan.namespace)
@@ -522,11 +452,10 @@ class World(ABC):
 
     def start_host(self, name: str, *, elsewhere: bool = False) -> HostProcess:
         """Start a host on its previous node, or on a new one if that is taken or `elsewhere` is set."""
-        taken = {life.node for life in self.lives if life.alive} | {each.name for each in self.others if each.alive}
         last = next((life.node for life in reversed(self.lives) if life.name == name), name)
-        node = f"{name}.{len(self.lives)}" if elsewhere or last in taken else last
-        process = HostProcess(name, clock_rate=self._clock_rate(node))
-        process.node, process.world, process.running_keys = node, self, {}
+        node = f"{name}.{len(self.lives)}" if elsewhere or last in self.processes else last
+        process = self.add_process(HostProcess, name, node)
+        process.world, process.running_keys = self, {}
         process.random, process.background = self.random(f"actors of {node} {len(self.lives)}"), set()
         self.hosts[name] = process
         self.quiet.exempt(START)
@@ -537,13 +466,12 @@ class World(ABC):
 
     async def _run_host(self, process: HostProcess) -> None:
         """Join the cluster, call actors, and leave on SIGTERM."""
-        node, system = process.node, self._make_system(process.node, len(self.lives))
-        faults = self.store_faults.setdefault(node, StoreFaults())
-        reachable = lambda: self.network.reachable(node, STORE)  # noqa: E731
-        host = process.host = SimulatedHost(
-            process,
-            listen=f"{node}:7301",
-            cluster=self.cluster,
+        node, random = process.node, self.random(f"{process.node} {len(self.lives)}")
+        host = process.host = self.make_host(
+            SimulatedHost,
+            node,
+            self.make_system(node, random),
+            process=process,
             actors=[
                 *self.actor_types,
                 *(self.owned_functions if self.plan.policy is Policy.EXCLUSIVE else ()),
@@ -552,9 +480,8 @@ class World(ABC):
             name=process.name,
             namespace=self.plan.namespace,
             policy=self.plan.policy,
-            store=StoreClient(self.store, process, system.random, self.recorder, faults, reachable),
+            store=StoreClient(self.store, process, self.link_store(node, random)),
             settings=self.host_settings,
-            system=system,
         )
         try:
             await host.start()
@@ -564,7 +491,7 @@ class World(ABC):
         async with asyncio.TaskGroup() as callers:
             # A call that begins while its own process leaves may wait for the slots that this process gives away.
             wanted = lambda: self.calls_wanted and node not in self.lost and not process.leaving  # noqa: E731
-            calling = callers.create_task(self.call_actors(host.client, system.random, wanted))
+            calling = callers.create_task(self.call_actors(host.client, random, wanted))
             process.waits_for_signals = True
             await _wait_for_signal_or_stop(host)
             process.leaving = True
@@ -586,18 +513,16 @@ class World(ABC):
         self._restart_soon(process)
 
     def _restart_soon(self, process: HostProcess) -> None:
-        """Restart a host whose program ended, as a supervisor would, if the host is still wanted."""
+        self.loop.call_later(RESTART_MS / 1000, self.restart_host, process)
 
-        def restart() -> None:
-            if self.hosts.get(process.name) is process:
-                self.start_host(process.name)
-
-        self.loop.call_later(RESTART_MS / 1000, restart)
+    def restart_host(self, process: HostProcess) -> None:
+        """Start the successor of a dead process, as a supervisor would, unless it has one or has left for good."""
+        if self.hosts.get(process.name) is process:
+            self.start_host(process.name)
 
     def kill_host(self, process: HostProcess) -> None:
         """Kill a host, like SIGKILL."""
-        process.kill()
-        self.network.fail(process.node)
+        self.kill(process)
 
     def stop_host(self, process: HostProcess, *, for_good: bool = True) -> None:
         """Ask a host to leave."""
@@ -617,62 +542,19 @@ class World(ABC):
                 "NoUnexpectedErrors", f"{process.name} exits and leaves {len(left)} tasks behind: {left[0]}"
             )
 
-    def check_grant(self, process: HostProcess, effect: Granted) -> None:
-        """Check `SingleActivation` and `FenceMonotonic`: no other host holds these slots, and their tokens rise."""
-        if self.plan.policy is not Policy.EXCLUSIVE or effect.again:
-            return
-        for span in effect.spans:
-            for slot in range(span.first, span.first + span.count):
-                place = (span.actor_type, slot)
-                if span.fence <= self._fences.get(place, 0):
-                    text = f"{process.name} gets {place} under fence {span.fence} after {self._fences[place]}"
-                    self.report_violation("FenceMonotonic", text)
-                self._fences[place] = span.fence
-                for other in self.lives:
-                    if other is process or not other.alive:
-                        continue
-                    if other.holds(*place):
-                        self.report_violation(
-                            "SingleActivation", f"{process.name} and {other.name} both may serve {place}"
-                        )
-                    elif other is self._owners.get(place) and not other.leaving and other.lease_is_over():
-                        self.record_goal(Goal.GRANTED_WHILE_RETAINED)
-                self._owners[place] = process
-
-    def check_lease(self, process: HostProcess, base_ms: int) -> None:
-        """Check `GoneImpliesLeaseExpired`: a quorum confirmed the leader after the lease was requested.
-
-        Otherwise the next leader might not wait for the lease. `base_ms` is the request time on the host's clock.
-        """
-        asked_s = self.loop.time() - (process.now_ms() - base_ms) / 1000 / process.clock_rate
-        if asked_s - CLOCK_STEP_S > self.confirmed_s:
-            early_ms = (asked_s - self.confirmed_s) * 1000
-            text = f"{process.name} has a lease that begins {early_ms:.0f} ms after the last quorum check"
-            self.report_violation("GoneImpliesLeaseExpired", text)
-
-    def check_not_retained(self, process: HostProcess, actor_type: str, slot: int, actor_id: str | None) -> None:
-        """Check `SingleActivation`: no previous owner still retains the admitted actor."""
-        for other in self.lives:
-            if other is not process and other.alive and actor_id in other.retained(actor_type, slot):
-                self.report_violation(
-                    "SingleActivation", f"{process.name} admits {actor_type}/{actor_id} while {other.name} retains it"
-                )
-
     # -- routers -------------------------------------------------------------------------------------------------------
 
     def start_router(self, name: str) -> RouterProcess:
         """Start a process that calls actors."""
-        process = RouterProcess(name, clock_rate=self._clock_rate(name))
+        process = self.add_process(RouterProcess, name)
         self.routers.append(process)
         process.program = process.start(self._route(process))  # keep a reference so that the task is not collected
         return process
 
     async def _route(self, process: RouterProcess) -> None:
-        process.router = SimulatedRouter(
-            cluster=self.cluster,
-            namespace=self.plan.namespace,
-            calls=self.host_settings.calls,
-            system=self._make_system(process.name, 0),
+        random, calls = self.random(f"{process.name} 0"), self.host_settings.calls
+        process.router = self.make_router(
+            SimulatedRouter, process.name, random, namespace=self.plan.namespace, calls=calls
         )
         process.router.world, process.router.name = self, process.name
         async with process.router as router, asyncio.TaskGroup() as callers:
@@ -691,8 +573,7 @@ class World(ABC):
 
     def kill_sidecar(self, process: SidecarProcess) -> None:
         """Kill a sidecar, like SIGKILL."""
-        process.kill()
-        self.network.fail(process.name)
+        self.kill(process)
         if process in self.sidecars.processes:
             self.sidecars.processes.remove(process)
 
@@ -707,7 +588,8 @@ class World(ABC):
     def end(self) -> None:
         """End the run and kill all processes."""
         self.over = True
-        for process in (*self.replicas.values(), *self.lives, *self.routers, *self.sidecars.processes, *self.others):
+        super().end()
+        for process in self.sidecars.processes:
             process.kill()
 
     def start(self) -> None:

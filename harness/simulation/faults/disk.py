@@ -5,18 +5,18 @@ import errno
 from functools import partial
 
 from callboard.consensus.pysyncobj_engine import replace
+from callboard.testing.simulated_cluster import ReplicaProcess
 from harness.simulation.environment.disk import no_fault
 from harness.simulation.environment.embedded import EmbeddedGroup
-from harness.simulation.environment.world import ReplicaProcess
-from harness.simulation.faults.injector import ActiveFault, Faults, Undo
+from harness.simulation.faults.injector import ActiveFault, Injector, Undo
 from harness.simulation.goals import DiskGoal
 
 PAUSE_S = 0.1
 """Retry interval while another fault has killed or paused the replica."""
 
 
-class DiskFaults(Faults):
-    """Adds disk and power faults to `Faults`."""
+class DiskInjector(Injector):
+    """Adds disk and power faults to `Injector`."""
 
     @property
     def _group(self) -> EmbeddedGroup:

@@ -5,6 +5,7 @@ import inspect
 from collections import Counter
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from functools import partial
 from random import Random
 
 from attrs import define, field
@@ -13,19 +14,19 @@ from callboard.core.state.slot_records import WEIGHT_DEFAULT
 from callboard.core.state.versions import Policy
 from callboard.host import Host, HostRefusedError, MemoryStore
 from callboard.host.common.invocation import PAYLOAD_BYTES_MAX
-from callboard.system import System
 from callboard.testing.shared_log import SharedLog
+from callboard.testing.simulated_cluster import NodeProcess, ReplicaProcess, SimulatedCluster
 from callboard.testing.virtual_time import Process
 from callboard.transport import StatusError
 from harness.checkers.history import Outcome
 from harness.simulation.environment.hosts import HostProcess
 from harness.simulation.environment.sidecars import TYPE_SETS, SidecarProcess
-from harness.simulation.environment.world import ReplicaProcess, World
+from harness.simulation.environment.world import World
 from harness.simulation.faults.impostor import Victim, impersonate
 from harness.simulation.faults.rival import take_address, take_store
 from harness.simulation.goals import Goal
 from harness.simulation.monitors.retries import ELECTION
-from harness.simulation.plan import Fault
+from harness.simulation.plan import PlannedFault
 from harness.simulation.workloads.actors import Ledger
 from harness.simulation.workloads.callers import Caller
 from harness.simulation.workloads.operators import Operator, back_up, change, move, restore
@@ -47,7 +48,7 @@ ARGUMENTS_BYTES = 1000
 class ActiveFault:
     """An injected fault. `effects` counts how often it changed something."""
 
-    fault: Fault
+    fault: PlannedFault
     effects: int = 0
     no_leader: bool = False
     """Whether a leader fault hit a random replica because there was no leader. It then counts as ineffective."""
@@ -55,7 +56,7 @@ class ActiveFault:
 
 
 @define(eq=False)
-class Faults:
+class Injector:
     """Fault injector with one method per fault kind. A method returns an undo callback if it needs one."""
 
     world: World
@@ -71,7 +72,7 @@ class Faults:
         for fault in self.world.plan.faults:
             self.world.loop.call_later(fault.at_ms / 1000, self._begin, fault)
 
-    def _begin(self, fault: Fault) -> None:
+    def _begin(self, fault: PlannedFault) -> None:
         if self.world.over:
             return
         running = ActiveFault(fault)
@@ -107,7 +108,7 @@ class Faults:
 
     # -- target selection ----------------------------------------------------------------------------------------------
 
-    def _pick_replica(self, fault: Fault) -> ReplicaProcess:
+    def _pick_replica(self, fault: PlannedFault) -> ReplicaProcess:
         names = self.world.replica_names
         return self.world.replicas[names[fault.target % len(names)]]
 
@@ -116,7 +117,7 @@ class Faults:
         running.no_leader = leader is None
         return leader or self._pick_replica(running.fault)
 
-    def _pick_host(self, fault: Fault) -> HostProcess | None:
+    def _pick_host(self, fault: PlannedFault) -> HostProcess | None:
         hosts = [host for host in self.world.living_hosts() if not host.leaving]
         return hosts[fault.target % len(hosts)] if hosts else None
 
@@ -145,7 +146,7 @@ class Faults:
     def _list_links(self, node: str, others: Iterable[str]) -> list[Pair]:
         return [pair for other in others for pair in ((node, other), (other, node))]
 
-    def _pick_halves(self, fault: Fault) -> tuple[list[str], list[str]]:
+    def _pick_halves(self, fault: PlannedFault) -> tuple[list[str], list[str]]:
         nodes = self.world.nodes()
         chosen = {node for at, node in enumerate(nodes) if fault.other >> (at % 16) & 1}
         return [node for node in nodes if node in chosen], [node for node in nodes if node not in chosen]
@@ -232,21 +233,14 @@ class Faults:
 
     # -- the store -----------------------------------------------------------------------------------------------------
 
-    def _inject_store_fault(self, running: ActiveFault, **wrong: object) -> Undo | None:
+    def _inject_store_fault(self, running: ActiveFault, **wrong: int) -> Undo | None:
         """Set the given `StoreFaults` attributes for one host or all hosts."""
         host = self._pick_host(running.fault)
         nodes = list(self.world.store_faults) if running.fault.other % 2 else [host.node] if host is not None else []
-        faults = [self.world.store_faults[node] for node in nodes if node in self.world.store_faults]
-        before = sum(each.effects for each in faults)
-        for each in faults:
-            for name, value in wrong.items():
-                setattr(each, name, value)
+        heal = self.world.break_store(nodes, **wrong)
 
         def mend() -> None:
-            running.effects += sum(each.effects for each in faults) - before
-            for each in faults:
-                for name in wrong:
-                    setattr(each, name, 0)
+            running.effects += heal()
 
         return mend
 
@@ -299,12 +293,7 @@ class Faults:
             return None
         running.effects += 1
         self.world.kill_host(host)
-
-        def restart() -> None:
-            if self.world.hosts.get(host.name) is host:
-                self.world.start_host(host.name)
-
-        return restart
+        return partial(self.world.restart_host, host)
 
     async def reuse_address(self, running: ActiveFault) -> None:
         """Kill a host, and give its address to another cluster's host until it restarts."""
@@ -312,8 +301,7 @@ class Faults:
         if host is not None:
             self.world.kill_host(host)
             running.effects += await take_address(self.world, host, running.fault.for_ms)
-            if self.world.hosts.get(host.name) is host:
-                self.world.start_host(host.name)
+            self.world.restart_host(host)
 
     def twin(self, running: ActiveFault) -> None:
         """Start a second process with the name of a running host."""
@@ -349,19 +337,10 @@ class Faults:
     def kill_all(self, running: ActiveFault) -> Undo | None:
         """Kill all replicas and hosts simultaneously, and restart them later."""
         undone = [self._kill_replica(running, replica) for replica in self.world.replicas.values()]
-        hosts = self.world.living_hosts()
-        for host in hosts:
+        for host in self.world.living_hosts():
             self.world.kill_host(host)
-
-        def restart() -> None:
-            for undo in undone:
-                if undo is not None:
-                    undo()
-            for host in hosts:
-                if self.world.hosts.get(host.name) is host:
-                    self.world.start_host(host.name)
-
-        return restart
+            undone.append(partial(self.world.restart_host, host))
+        return lambda: [undo() for undo in undone if undo is not None]
 
     async def stop_replica(self, running: ActiveFault) -> None:
         """Stop a replica gracefully and restart it."""
@@ -408,15 +387,11 @@ class Faults:
             return None
         running.effects += 1
         host.wall_offset_ms = running.fault.other * 10 - 300_000
-
-        def mend() -> None:
-            host.wall_offset_ms = 0
-
-        return mend
+        return partial(setattr, host, "wall_offset_ms", 0)
 
     # -- sidecars ------------------------------------------------------------------------------------------------------
 
-    def _pick_sidecar(self, fault: Fault) -> SidecarProcess | None:
+    def _pick_sidecar(self, fault: PlannedFault) -> SidecarProcess | None:
         sidecars = self.world.sidecars.processes
         return sidecars[fault.target % len(sidecars)] if sidecars else None
 
@@ -513,7 +488,7 @@ class Faults:
                 version,
                 world.store.store_id,
             )
-            address = random.choice(world.cluster.split(","))
+            address = random.choice(world.addresses.split(","))
             channel = world.network.transport("liar").dial(address, message_bytes=1 << 22)
             with suppress(StatusError, TimeoutError):
                 async with asyncio.timeout(LIE_S):
@@ -558,23 +533,17 @@ class Faults:
     async def other_namespace(self, running: ActiveFault) -> None:
         """Run a host in another namespace for a while, so that the leader renews leases for both."""
         world = self.world
-        process = Process(f"other{len(world.others)}")
-        world.others.append(process)
-        visit = await world.run_until_done(process, self._visit(process, running.fault.for_ms))
+        guests = SimulatedCluster(world.seed, world.replica_names, world.host_service)  # which no monitor watches
+        guests.network, guests.processes = world.network, world.processes
+        process = guests.add_process(NodeProcess, f"other{world.others}")
+        world.others += 1
+        visit = await world.run_until_done(process, self._visit(guests, process.node, running.fault.for_ms))
         running.effects += visit is not None and visit.result()
 
-    async def _visit(self, process: Process, for_ms: int) -> bool:
+    async def _visit(self, guests: SimulatedCluster, node: str, for_ms: int) -> bool:
         """Run a host in another namespace. Return whether it joined."""
-        world, node = self.world, process.name
-        system = System(world.network.transport(node), world.loop, world.random(node), process_id=int)
-        host = Host(
-            listen=f"{node}:7301",
-            cluster=world.cluster,
-            actors=[Ledger],
-            namespace="other",
-            store=MemoryStore(),
-            system=system,
-        )
+        system = guests.make_system(node, guests.random(node))
+        host = guests.make_host(Host, node, system, actors=[Ledger], namespace="other", store=MemoryStore())
         try:
             async with asyncio.timeout(120), host:  # a rejected host keeps retrying while a replica is lost
                 await asyncio.sleep(for_ms / 1000)
@@ -588,7 +557,7 @@ class Faults:
         if self._replica_lost or world.store_taken or world.plan.sidecars or not isinstance(world.log, SharedLog):
             return  # Dapr sidecars do not follow a move automatically
         self._replica_lost = True
-        former = world.cluster
+        former = world.addresses
         await move(world, former, world.start_new_group())
         running.effects += 1
 

@@ -1,18 +1,17 @@
 """Another cluster that takes the state store (`StoreHasOneCluster`) or an address (`CallsStayInCluster`)."""
 
 import asyncio
+from typing import override
 
 from callboard.core.state.commands import TakeStore
 from callboard.host import Actor, Host, method
 from callboard.host.common.invocation import Caller, Invocation
 from callboard.host.runtime.calls.dispatcher import PendingCall
 from callboard.server.settings import HostServiceSettings
-from callboard.system import System
 from callboard.testing.cluster import STEADY
 from callboard.testing.shared_log import SharedLog
-from callboard.testing.virtual_time import Process
+from callboard.testing.simulated_cluster import NodeProcess, ReplicaProcess, SimulatedCluster
 from harness.simulation.environment.hosts import HostProcess
-from harness.simulation.environment.replicas import PORT, make_replica
 from harness.simulation.environment.store import SharedStore
 from harness.simulation.environment.world import World
 
@@ -30,55 +29,56 @@ class Ledger(Actor):
         await self.context.save_bytes(await self.context.load_bytes() or b"[]")
 
 
+class _Rival(SimulatedCluster):
+    """A cluster of one replica and one host on the world's network. Its operator lets it take any store."""
+
+    log: SharedLog
+
+    def __init__(self, world: World, replica: str, host: str) -> None:
+        plan = world.plan
+        super().__init__(plan.seed, [replica], HostServiceSettings(slot_bits=plan.slot_bits, handoff=plan.handoff))
+        self.network, self.processes, self._namespace = world.network, world.processes, plan.namespace
+        world.others += 2
+        self.start_replica(replica)
+        self.replica, self.host = self.replicas[replica], self.add_process(NodeProcess, host)
+        self.log = self.replica.call(self.make_shared_log, STEADY)  # so that its heartbeats end with the replica
+
+    @override
+    async def _serve(self, process: ReplicaProcess) -> None:
+        await super()._serve(process)
+        self.log.elect(process.name)
+        epoch = await process.replica.wait_for_leader_epoch()
+        await epoch.leader_runner(self._namespace)
+        await epoch.proposer.propose(TakeStore(self._namespace))
+
+    def build_host(self, name: str, store: SharedStore) -> Host:
+        """Return the host, unstarted."""
+        return self.make_host(Host, self.host.node, actors=[Ledger], name=name, namespace=self._namespace, store=store)
+
+    @override
+    def end(self) -> None:
+        self.kill(self.replica)
+        self.kill(self.host)
+
+
 async def take_store(world: World, for_ms: int) -> None:
-    """Let a cluster of one replica and one host take the state store, use all lists, and end after `for_ms`."""
-    replica, host = Process(REPLICA), Process(HOST)
-    world.others += replica, host
+    """Let another cluster take the state store, use all lists, and end after `for_ms`."""
+    rival = _Rival(world, REPLICA, HOST)
     try:
-        for process, program in ((replica, _serve), (host, _use)):
-            started = await world.run_until_done(process, program(world))
-            if started is None:
-                return
+        started = await world.run_until_done(rival.replica, rival.replica.program)
+        if started is not None:
             started.result()
-        await asyncio.sleep(for_ms / 1000)
+            started = await world.run_until_done(rival.host, _use(world, rival))
+        if started is not None:
+            started.result()
+            await asyncio.sleep(for_ms / 1000)
     finally:
         world.store_lost = False
-        for process in (replica, host):
-            process.kill()
-            world.network.fail(process.name)
+        rival.end()
 
 
-def _make_system(world: World, node: str) -> System:
-    return System(
-        world.network.transport(node), world.loop, world.random(f"{node} {world.now_ns()}"), process_id=int, cpu_s=float
-    )
-
-
-async def _serve(world: World, node: str = REPLICA) -> None:
-    """Run a replica whose operator lets it take any store."""
-    log = SharedLog(world.random("rival"), [node], lambda _sender, _receiver: True, STEADY)
-    service_settings = HostServiceSettings(slot_bits=world.plan.slot_bits, handoff=world.plan.handoff)
-    system = _make_system(world, node)
-    replica = make_replica(
-        node, [node], system, lambda machine: log.build_engine(node, machine), host_service=service_settings
-    )
-    await replica.start()
-    log.elect(node)
-    epoch = await replica.wait_for_leader_epoch()
-    await epoch.leader_runner(world.plan.namespace)
-    await epoch.proposer.propose(TakeStore(world.plan.namespace))
-
-
-async def _use(world: World) -> None:
-    host = Host(
-        listen=f"{HOST}:7301",
-        cluster=f"{REPLICA}:{PORT}",
-        actors=[Ledger],
-        name=HOST,
-        namespace=world.plan.namespace,
-        store=world.store,
-        system=_make_system(world, HOST),
-    )
+async def _use(world: World, rival: _Rival) -> None:
+    host = rival.build_host(HOST, world.store)
     await host.start()
     world.store_lost = True
     for number in range(world.plan.actors):
@@ -87,29 +87,18 @@ async def _use(world: World) -> None:
 
 async def take_address(world: World, dead: HostProcess, for_ms: int) -> bool:
     """Run a host of another cluster with a dead host's address, namespace and name. Returns whether it joined."""
-    replica, host = Process(f"x{len(world.others)}.{dead.node}"), Process(dead.node)
-    world.others += replica, host
+    rival = _Rival(world, f"x{world.others}.{dead.node}", dead.node)
     try:
-        await world.run_until_done(replica, _serve(world, replica.name))
-        joining = host.start(_replace_host(world, dead, replica.name))
+        await world.run_until_done(rival.replica, rival.replica.program)
+        joining = rival.host.start(_replace_host(world, rival, dead.name))
         await asyncio.sleep(for_ms / 1000)
         return joining.done() and joining.result()
     finally:
-        for process in (replica, host):
-            process.kill()
-            world.network.fail(process.name)
+        rival.end()
 
 
-async def _replace_host(world: World, dead: HostProcess, replica: str) -> bool:
-    host = Host(
-        listen=f"{dead.node}:7301",
-        cluster=f"{replica}:{PORT}",
-        actors=[Ledger],
-        name=dead.name,
-        namespace=world.plan.namespace,
-        store=SharedStore(replica),
-        system=_make_system(world, dead.node),
-    )
+async def _replace_host(world: World, rival: _Rival, name: str) -> bool:
+    host = rival.build_host(name, SharedStore(rival.replica.name))
     dispatch = host._runtime.dispatcher.submit  # noqa: SLF001
 
     def report_call(call: Invocation, caller: Caller, now_ms: int) -> PendingCall:

@@ -32,7 +32,7 @@ class Group(StrEnum):
 
 
 @frozen
-class Fault:
+class ResourceFault:
     """A fault that starts at `at_s`, and stays if `for_s` is None. README.md defines the first three attributes."""
 
     target: str
@@ -50,13 +50,13 @@ class Cell:
     """One experiment.
 
     Attributes:
-        changes: Planned changes, as kinds of `harness.simulation.faults.injector.Faults` with their variant (`other`).
+        changes: Planned changes, as kinds of the simulator's `Injector` with their variant (`other`).
         forbidden: Attributes of `Measurement` that must be zero, in addition to the targets of the group.
     """
 
     name: str
     group: Group
-    faults: tuple[Fault, ...] = ()
+    faults: tuple[ResourceFault, ...] = ()
     changes: tuple[tuple[str, int], ...] = ()
     forbidden: tuple[str, ...] = ()
 
@@ -97,7 +97,7 @@ class Cell:
 
 def _generate_permanent() -> Iterator[Cell]:
     for target, resources in RESOURCES.items():
-        for fault in (Fault(target, resource, mode) for resource in resources for mode in MODES):
+        for fault in (ResourceFault(target, resource, mode) for resource in resources for mode in MODES):
             if fault.resource in {"disk", "cpu"} and fault.mode.startswith("drop"):
                 continue
             name, forbidden = str(fault), ["evictions"]
@@ -120,29 +120,35 @@ def _generate_temporary() -> Iterator[Cell]:
         ("all-hosts", "cpu"): ("black-hole", "slow-2500"),
     }.items():
         keeps_leases = target == "all-hosts" and resource in {"port", "store"}
-        for fault in (Fault(target, resource, mode, for_s=OUTAGE_S) for mode in modes):
+        for fault in (ResourceFault(target, resource, mode, for_s=OUTAGE_S) for mode in modes):
             name, forbidden = str(fault), ["moved_slots" if keeps_leases else "drains"]
             yield Cell(name, Group.TEMPORARY, (fault,), forbidden=tuple(forbidden))
 
 
 def _generate_combined() -> Iterator[Cell]:
-    def combine(name: str, *faults: Fault, forbidden: Sequence[str] = ()) -> Cell:
+    def combine(name: str, *faults: ResourceFault, forbidden: Sequence[str] = ()) -> Cell:
         return Cell(f"combined/{name}", Group.COMBINED, faults, forbidden=("evictions", *forbidden))
 
-    yield combine("slow-leader", *(Fault("leader", resource, "slow-1500") for resource in ("peers", "port")))
-    yield combine("slow-quorum", Fault("all-replicas", "peers", "slow-600", for_s=OUTAGE_S), forbidden=["drains"])
-    yield combine("isolated-leader", *(Fault("leader", resource, "black-hole") for resource in ("peers", "port")))
-    stall, outage = Fault("leader", "cpu", "slow-1000"), Fault("followers", "cpu", "refused", for_s=5)
-    yield combine("crash-in-stall", stall, Fault("host", "cpu", "refused"))
-    yield combine("crash-all-stall", Fault("all-replicas", "cpu", "slow-800"), Fault("host", "cpu", "refused"))
-    yield combine("crash-after-outage", outage, Fault("host", "cpu", "refused", at_s=13))
-    yield combine("quorum-returns", outage, Fault("leader", "cpu", "black-hole"))
+    yield combine("slow-leader", *(ResourceFault("leader", resource, "slow-1500") for resource in ("peers", "port")))
+    yield combine(
+        "slow-quorum", ResourceFault("all-replicas", "peers", "slow-600", for_s=OUTAGE_S), forbidden=["drains"]
+    )
+    yield combine(
+        "isolated-leader", *(ResourceFault("leader", resource, "black-hole") for resource in ("peers", "port"))
+    )
+    stall, outage = ResourceFault("leader", "cpu", "slow-1000"), ResourceFault("followers", "cpu", "refused", for_s=5)
+    yield combine("crash-in-stall", stall, ResourceFault("host", "cpu", "refused"))
+    yield combine(
+        "crash-all-stall", ResourceFault("all-replicas", "cpu", "slow-800"), ResourceFault("host", "cpu", "refused")
+    )
+    yield combine("crash-after-outage", outage, ResourceFault("host", "cpu", "refused", at_s=13))
+    yield combine("quorum-returns", outage, ResourceFault("leader", "cpu", "black-hole"))
 
 
 def _generate_controls() -> Iterator[Cell]:
     calm = ("step_downs", "drains", "evictions")
     still, planned = (*calm, "moved_slots"), (*calm, "failed_calls")
-    cut_off = Fault("caller", "hosts", "black-hole", for_s=OUTAGE_S)
+    cut_off = ResourceFault("caller", "hosts", "black-hole", for_s=OUTAGE_S)
     yield Cell("control/no-fault", Group.CONTROL, forbidden=(*still, "failed_calls", "cancelled_turns"))
     yield Cell("control/caller-cut-off", Group.CONTROL, (cut_off,), forbidden=still)
     for name, changes in {

@@ -12,7 +12,7 @@ from callboard.testing.virtual_time import advance
 from harness.seeded_bugs import BUGS, inject_bug
 from harness.simulation import plan
 from harness.simulation.environment.hosts import HostProcess
-from harness.simulation.matrix.cells import Cell, Fault, Group
+from harness.simulation.matrix.cells import Cell, Group, ResourceFault
 from harness.simulation.matrix.nemesis import Nemesis, resolve_target
 from harness.simulation.matrix.network import PortNetwork
 from harness.simulation.matrix.results import HOSTS, Measurement
@@ -80,7 +80,9 @@ class _CellRun(Run):
     world_type = _DefaultWorld
 
     def __init__(self, cell: Cell, seed: int, watch_s: int, say: Printer | None) -> None:
-        changes = [plan.Fault(5000 * at, kind, seed, other, 2000) for at, (kind, other) in enumerate(cell.changes)]
+        changes = [
+            plan.PlannedFault(5000 * at, kind, seed, other, 2000) for at, (kind, other) in enumerate(cell.changes)
+        ]
         self._cell = cell.vary(seed)
         duration_ms = round(1000 * (self._cell.origin_s + cell.target_s + watch_s))
         super().__init__(plan.Plan(seed, changes, duration_ms, hosts=HOSTS, embedded=CoreSettings()), say)
@@ -142,7 +144,7 @@ class _CellRun(Run):
         while not all(host.may_serve() for host in world.lives):
             await advance(1000 * SAMPLE_S)
 
-    async def _inject(self, fault: Fault, end_s: float) -> None:
+    async def _inject(self, fault: ResourceFault, end_s: float) -> None:
         world = self.world
         await asyncio.sleep(fault.at_s)
         names = resolve_target(world, fault.target)

@@ -8,7 +8,7 @@ from harness.simulation.environment.disk import no_fault
 from harness.simulation.environment.embedded import EmbeddedGroup
 from harness.simulation.environment.world import World
 from harness.simulation.faults.injector import NORMAL_MS
-from harness.simulation.matrix.cells import Fault
+from harness.simulation.matrix.cells import ResourceFault
 from harness.simulation.matrix.network import Link, PortNetwork, to_port
 
 FLAP_DOWN_S, FLAP_UP_S = (3.0, 6.0), (2.0, 4.0)
@@ -37,7 +37,7 @@ def resolve_target(world: World, target: str) -> list[str]:
 class Nemesis:
     """Breaks one resource of the process `name`."""
 
-    def __init__(self, world: World, fault: Fault, name: str) -> None:
+    def __init__(self, world: World, fault: ResourceFault, name: str) -> None:
         self._world, self._fault, self._name = world, fault, name
         self._network = cast("PortNetwork", world.network)
         self._random = world.random(f"{fault} at {name}")
@@ -99,14 +99,15 @@ class Nemesis:
         return sum(affected[link] for link in links) - before
 
     async def _break_store(self, mode: str, for_s: float) -> int:
-        faults = self._world.store_faults[self._name]
-        before = faults.effects
-        faults.rejects, faults.away = mode == "refused", mode in {"black-hole", "drop-out"}
-        faults.latency_ms, faults.loses_replies_percent = self._delay_ms, 100 if mode == "drop-in" else 0
+        heal = self._world.break_store(
+            [self._name],
+            rejects=mode == "refused",
+            away=mode in {"black-hole", "drop-out"},
+            latency_ms=self._delay_ms,
+            loses_replies_percent=100 if mode == "drop-in" else 0,
+        )
         await asyncio.sleep(for_s)
-        faults.rejects = faults.away = False
-        faults.latency_ms = faults.loses_replies_percent = 0
-        return faults.effects - before
+        return heal()
 
     async def _break_disk(self, mode: str, for_s: float) -> int:
         group, syncs = cast("EmbeddedGroup", self._world.log), 0

@@ -18,9 +18,9 @@ from callboard.host.common.errors import StoreUnavailableError
 from callboard.host.host import Host
 from callboard.server.replica import Replica
 from callboard.testing.network import Network
-from callboard.testing.shared_log import SharedLog
-from callboard.testing.store_link import TIMEOUT_MS, StoreLink
-from callboard.testing.virtual_time import Process, get_virtual_loop, settle
+from callboard.testing.simulated_cluster import SimulatedCluster
+from callboard.testing.store_link import TIMEOUT_MS
+from callboard.testing.virtual_time import get_virtual_loop, settle
 
 CLIENT = "client"
 """Network node from which the test calls actors."""
@@ -58,12 +58,11 @@ class _Cluster(Protocol):
 
     hosts: dict[str, Host]
     replicas: dict[str, Replica]
-    processes: dict[str, Process]
     network: Network
-    log: SharedLog
-    _store_links: dict[str, StoreLink]
     _latency_ms: tuple[float, float]
 
+    @property
+    def _simulated(self) -> SimulatedCluster: ...
     async def kill(self, name: str) -> None: ...
     async def stop(self, name: str) -> None: ...
     async def add_host(self, name: str) -> str: ...
@@ -79,7 +78,6 @@ class FaultMix:
 
     cluster: _Cluster
     seed: int
-    failure_timeout_ms: int
     injected: list[Fault] = Factory(list)
     _is_over: asyncio.Event = Factory(asyncio.Event)
 
@@ -133,8 +131,8 @@ class FaultMix:
     def _draw_process(self, random: Random) -> tuple[str, str, int, Injection]:
         cluster = self.cluster
         host = random.choice(sorted(cluster.hosts))
-        leader = cluster.log.leader if cluster.log.leader in cluster.replicas else min(cluster.replicas)
-        assert leader is not None
+        elected = cluster._simulated.log.leader or ""
+        leader = elected if elected in cluster.replicas else min(cluster.replicas)
         choices: list[tuple[str, str, Callable[[str], Injection]]] = [
             ("kill", host, self._restart_host),
             ("stop", host, partial(self._restart_host, is_graceful=True)),
@@ -144,8 +142,9 @@ class FaultMix:
             ("freeze", leader, self._freeze),
         ]
         kind, target, inject = random.choice(choices)
+        failure_timeout_ms = cluster._simulated.host_service.handoff.failure_timeout_ms
         # Some faults end within the lease, and others after the actors have moved.
-        return kind, target, random.randint(1, 3 * self.failure_timeout_ms // 2), inject(target)
+        return kind, target, random.randint(1, 3 * failure_timeout_ms // 2), inject(target)
 
     @asynccontextmanager
     async def _restart_host(self, name: str, *, is_graceful: bool = False) -> AsyncIterator[None]:
@@ -167,7 +166,7 @@ class FaultMix:
 
     @asynccontextmanager
     async def _freeze(self, name: str) -> AsyncIterator[None]:
-        process = self.cluster.processes[name]
+        process = self.cluster._simulated.processes[name]
         process.freeze()
         yield
         process.thaw()
@@ -184,7 +183,7 @@ class FaultMix:
     def _draw_link(self, random: Random) -> tuple[str, str, int, Injection]:
         hosts = sorted(self.cluster.hosts)
         target = random.choice([random.choice(hosts), "all hosts"])
-        hit = [target] if target in hosts else sorted(self.cluster._store_links)  # a host that is down may restart
+        hit = [target] if target in hosts else sorted(self.cluster._simulated.store_faults)  # also hosts that are down
         delay_ms = random.randint(1, 2 * TIMEOUT_MS)  # on either side of the timeout
         choices: dict[str, Callable[[], Injection]] = {
             "store outage": partial(self._break_store, hit, random.choice(["away", "rejects"]), True),
@@ -198,11 +197,9 @@ class FaultMix:
 
     @asynccontextmanager
     async def _break_store(self, hosts: Sequence[str], name: str, value: int) -> AsyncIterator[None]:
-        for host in hosts:
-            setattr(self.cluster._store_links[host].faults, name, value)
+        heal = self.cluster._simulated.break_store(hosts, **{name: value})
         yield
-        for host in hosts:
-            setattr(self.cluster._store_links[host].faults, name, 0)
+        heal()
 
     @asynccontextmanager
     async def _lose_replies(self, hosts: Sequence[str]) -> AsyncIterator[None]:

@@ -19,8 +19,7 @@ from callboard.host.host import Host
 from callboard.host.placement.driver import HostRunner
 from callboard.host.placement.router import Router
 from callboard.server.replica import Replica
-from callboard.testing.shared_log import SharedLog
-from callboard.testing.store_link import StoreLink
+from callboard.testing.simulated_cluster import SimulatedCluster
 from callboard.testing.virtual_time import Process, advance, get_virtual_loop
 
 QUIET_MS_MIN = 60_000
@@ -35,18 +34,17 @@ class _Cluster(Protocol):
     hosts: dict[str, Host]
     replicas: dict[str, Replica]
     processes: dict[str, Process]
-    log: SharedLog
     _router: Router
-    _store_links: dict[str, StoreLink]
 
+    @property
+    def _simulated(self) -> SimulatedCluster: ...
     def settled(self) -> bool: ...
-    def _find_leader(self) -> str | None: ...
     def _get_namespace(self) -> object: ...
-    def _is_reachable(self, sender: str, receiver: str) -> bool: ...
 
 
-async def skip_quiet_time(cluster: _Cluster, failure_timeout_ms: int) -> None:
+async def skip_quiet_time(cluster: _Cluster) -> None:
     """Skip the cluster's idle periods until cancelled."""
+    failure_timeout_ms = cluster._simulated.host_service.handoff.failure_timeout_ms
     while True:
         before = _capture_state(cluster)
         await advance(max(QUIET_MS_MIN, 2 * failure_timeout_ms) + OUT_OF_STEP_MS)
@@ -70,7 +68,7 @@ def _skip(cluster: _Cluster, settling_s: float) -> float | None:
     loop = get_virtual_loop("a test cluster")
     hosts = {cluster.processes[name]: host._internals for name, host in cluster.hosts.items()}
     replicas = [cluster.processes[name] for name in cluster.replicas]
-    timed: list[object] = [cluster.log, cluster._router._watch.timeout]
+    timed: list[object] = [cluster._simulated.log, cluster._router._watch.timeout]
     for host in hosts.values():
         timed += host.list_periodic_parts()
     # asyncpg drops idle connections and statements after five minutes. If that counted as a timer of the test, the
@@ -92,21 +90,21 @@ def _skip(cluster: _Cluster, settling_s: float) -> float | None:
 
 def _capture_state(cluster: _Cluster) -> object:
     """Return a value that stays equal while the cluster is idle, or None during a fault."""
-    processes: list[Process] = list(cluster.processes.values())
+    simulated, processes = cluster._simulated, list(cluster.processes.values())
     if any(process.clock_rate != 1 or process.processor is not None for process in processes):
         return None
-    if cluster._find_leader() is None or any(link.faults.are_active for link in cluster._store_links.values()):
+    if simulated.leader() is None or any(faults.are_active for faults in simulated.store_faults.values()):
         return None
     for name in cluster.processes:
         for replica_name in cluster.replicas:
-            if not (cluster._is_reachable(name, replica_name) and cluster._is_reachable(replica_name, name)):
+            if not (simulated.reachable(name, replica_name) and simulated.reachable(replica_name, name)):
                 return None
     if any(host._internals.awaits_readmission for host in cluster.hosts.values()):
         return None  # the readmission delay must elapse on the leader
     epochs = (replica.leader_epoch for replica in cluster.replicas.values() if replica.leader_epoch is not None)
     if any(runner.balancer.is_waiting for epoch in epochs for runner in epoch.leader_runners.values()):
         return None  # that wait must elapse on the leader too
-    return processes, list(cluster.hosts.values()), cluster._find_leader(), cluster._get_namespace()
+    return processes, list(cluster.hosts.values()), simulated.leader(), cluster._get_namespace()
 
 
 def _hide_skipped_time(runner: HostRunner, skipped_ms: int) -> None:

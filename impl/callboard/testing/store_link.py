@@ -4,12 +4,12 @@ Once sent, an access is applied even if the host dies or times out, as in a real
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from random import Random
 from typing import Any, cast
 
-from attrs import Factory, define, field
+from attrs import define, field
 
 from callboard.host.common.errors import StoreError, StoreUnavailableError
 from callboard.host.stores.base import StateStore
@@ -44,14 +44,19 @@ class StoreFaults:
         """Whether any fault is set."""
         return any((self.latency_ms, self.slow_ms, self.late_ms, self.away, self.rejects, self.loses_replies_percent))
 
+    def update(self, values: Mapping[str, int]) -> None:
+        """Set the attributes that `values` names."""
+        for name, value in values.items():
+            setattr(self, name, value)
+
 
 @define(eq=False)
 class StoreLink:
     """Carries accesses to the store and their responses back, subject to `faults`."""
 
     random: Random
-    faults: StoreFaults = Factory(StoreFaults)
-    reachable: Callable[[], bool] = lambda: True
+    faults: StoreFaults
+    reachable: Callable[[], bool]
     """Whether the network lets the host reach the store."""
     draw_delay_s: Callable[[asyncio.Future[Any]], float | None] = lambda _reply: None
     """Can replace the delay of one message, given the future of its response."""

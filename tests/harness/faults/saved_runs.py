@@ -3,13 +3,13 @@
 from pathlib import Path
 from typing import Any
 
-from harness.checkers.history import Fault, Outcome, Recorder, save
+from harness.checkers.history import Outcome, RecordedFault, Recorder, save
 from harness.faults.runner import HISTORY, SCHEDULE
 from harness.faults.schedules import Schedule
 from harness.faults.schedules import save as save_schedule
 from tests.support.histories import MS
 
-PAUSE = Fault("pause", "h1 <b>&", 1, 2, effect="stopped by SIGSTOP")
+PAUSE = RecordedFault("pause", "h1 <b>&", 1, 2, effect="stopped by SIGSTOP")
 
 
 def write_run(directory: Path, *, stale: bool) -> None:

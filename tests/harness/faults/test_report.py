@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import pytest
 from attrs import evolve
 
-from harness.checkers.history import Fault, Outcome, Recorder, save
+from harness.checkers.history import Outcome, RecordedFault, Recorder, save
 from harness.faults.__main__ import main
 from harness.faults.callers import Callers
 from harness.faults.campaign import describe_detections, format_stat, summarize
@@ -145,7 +145,7 @@ def test_an_unfinished_run_is_reported(tmp_path: Path, capsys: pytest.CaptureFix
 @pytest.mark.slow
 def test_a_terminal_shows_a_run_in_80_columns(tmp_path: Path) -> None:
     write_run(tmp_path, stale=True)
-    unproved = Fault("kill", "replica-2", 1, 2, problem="it ran on")
+    unproved = RecordedFault("kill", "replica-2", 1, 2, problem="it ran on")
     recorded = RunReport.from_directory(tmp_path).history
     save(evolve(recorded, faults=(*recorded.faults, unproved)), tmp_path / HISTORY)
     RunReport.from_directory(tmp_path).write()

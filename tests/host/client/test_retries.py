@@ -15,9 +15,13 @@ class Unhosted(Mail):
 
 async def test_unservable_call_is_logged_once_before_deadline(caplog: pytest.LogCaptureFixture) -> None:
     async with ActorTestCluster(actors=[Mail]) as cluster:
-        router = Router(cluster="nowhere:1", system=cluster._make_system("router"))
+        router = Router(cluster="nowhere:1", system=cluster._simulated.make_system("router"))
         host = Host(
-            listen="a:1", cluster="nowhere:1", actors=[Mail], store=MemoryStore(), system=cluster._make_system("a")
+            listen="a:1",
+            cluster="nowhere:1",
+            actors=[Mail],
+            store=MemoryStore(),
+            system=cluster._simulated.make_system("a"),
         )
         for client, cause in (
             (cluster.client, "no host serves actor type Unhosted in namespace default: its hosts serve Mail"),

@@ -49,7 +49,7 @@ async def test_host_from_before_policy_change_cannot_commit(policy: Policy) -> N
             await cluster.isolate(name)
             await cluster.advance(20_000)
             policy = Policy.EVENTUAL if policy is Policy.EXCLUSIVE else Policy.EXCLUSIVE
-            cluster._host_service_settings = evolve(cluster._host_service_settings, policy=policy)
+            cluster._simulated.host_service = evolve(cluster._simulated.host_service, policy=policy)
             await cluster.operate("DeleteNamespace", admin_pb2.DeleteNamespaceRequest(name=NAMESPACE))
             await cluster.operate(
                 "CreateNamespace", admin_pb2.CreateNamespaceRequest(name=NAMESPACE, policy=policy, slot_bits=4)

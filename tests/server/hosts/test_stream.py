@@ -104,7 +104,7 @@ async def test_tables_are_encoded_once_for_all_recipients(monkeypatch: pytest.Mo
         return encode(delta)
 
     async with ActorTestCluster([Cart], hosts=5) as cluster, AsyncExitStack() as stack:
-        system, address = cluster._make_system("more routers"), cluster._cluster
+        system, address = cluster._simulated.make_system("more routers"), cluster._simulated.addresses
         routers = [Router(cluster=address, namespace=NAMESPACE, system=system) for _ in range(5)]
         for router in routers:
             await stack.enter_async_context(router)

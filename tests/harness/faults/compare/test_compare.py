@@ -8,7 +8,7 @@ import pytest
 from attrs import evolve
 
 from callboard.core.state.versions import Policy
-from harness.checkers.history import Fault, Note
+from harness.checkers.history import Note, RecordedFault
 from harness.faults.compare.__main__ import PUBLISHED_CHART, PUBLISHED_PAGE, PUBLISHED_RESULTS
 from harness.faults.compare.experiment import run_experiment
 from harness.faults.compare.report import draw_chart, format_markdown
@@ -20,7 +20,7 @@ from tests.support.histories import MS, note
 
 ALL = range(len(SAMPLED_IDS))
 FEW, REST = ALL[:5], ALL[5:]
-FAULT = Fault(PARTITION, "target", 1000 * MS, 8000 * MS)
+FAULT = RecordedFault(PARTITION, "target", 1000 * MS, 8000 * MS)
 
 
 def serve(host: str, ids: Iterable[int], first_s: int, last_s: int, owners: str = "same") -> list[Note]:

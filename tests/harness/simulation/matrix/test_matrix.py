@@ -6,7 +6,7 @@ import pytest
 from attrs import evolve
 
 from harness.simulation.matrix import report
-from harness.simulation.matrix.cells import CELLS, Cell, Fault, Group, select_cells
+from harness.simulation.matrix.cells import CELLS, Cell, Group, ResourceFault, select_cells
 from harness.simulation.matrix.experiment import run_cell
 from harness.simulation.matrix.results import Measurement, is_acceptable
 from harness.simulation.matrix.workload import MIX, WRITE, Call, find_recovery, find_worst_class
@@ -70,7 +70,7 @@ def test_fault_scenario_detects_seeded_bug(bug: str, name: str) -> None:
 @pytest.mark.slow
 @pytest.mark.simulated
 def test_fault_without_effect_is_an_error() -> None:
-    cell = Cell("unused-links", Group.PERMANENT, (Fault("leader", "hosts", "black-hole"),))
+    cell = Cell("unused-links", Group.PERMANENT, (ResourceFault("leader", "hosts", "black-hole"),))
     assert run_cell(cell, seed=1, watch_s=1).errors == ["leader/hosts/black-hole had no effect"]
 
 
