@@ -25,8 +25,8 @@ from harness.simulation.environment.hosts import HostProcess
 from harness.simulation.environment.logs import capture_logs
 from harness.simulation.environment.perturbations import PerturbedLoop
 from harness.simulation.environment.world import CALLS, REMINDERS
-from harness.simulation.faults.disk import DiskFaults
-from harness.simulation.faults.injector import Faults
+from harness.simulation.faults.disk import DiskInjector
+from harness.simulation.faults.injector import Injector
 from harness.simulation.monitors.log import LogChecker
 from harness.simulation.monitors.retries import Waste
 from harness.simulation.monitors.rounds import check_rounds
@@ -112,7 +112,7 @@ class Run:
         self.plan = plan
         self.say = say
         self.world: StandardWorld
-        self.faults: Faults
+        self.faults: Injector
         self.settled_ms = 0
         self.undecided = False
 
@@ -137,7 +137,7 @@ class Run:
     async def main(self) -> PropertyViolation | None:
         """Run until the end or the first violation."""
         self.world = self.world_type(self.plan)
-        self.faults = DiskFaults(self.world) if self.plan.embedded else Faults(self.world)
+        self.faults = DiskInjector(self.world) if self.plan.embedded else Injector(self.world)
         if self.say is not None:
             self.world.recorder.listener = self._print
         self.world.loop.set_exception_handler(self._on_loop_error)

@@ -15,7 +15,7 @@ from callboard.core.state.records import ReplicatedState
 from callboard.core.state.sidecar_records import SidecarRecord
 from callboard.core.state.tracing import TraceSink, describe_sidecar_table
 from callboard.server.proposer import ProposalLimits, Proposer
-from harness.simulation.environment.world import ReplicaProcess
+from callboard.testing.simulated_cluster import ReplicaProcess
 from harness.traces.simulation import TracedWorld
 
 NAMESPACE = "default"

@@ -14,8 +14,8 @@ from callboard.core.state import membership as replicated
 from callboard.core.state.slot_records import HandoffSettings
 from callboard.core.state.versions import Policy
 from callboard.testing.shared_log import LogTimes
-from harness.simulation.environment.world import ReplicaProcess
-from harness.simulation.plan import Fault, Kinds, Plan, generate_faults
+from callboard.testing.simulated_cluster import ReplicaProcess
+from harness.simulation.plan import Kinds, Plan, PlannedFault, generate_faults
 from harness.traces.clients import run_clients
 from harness.traces.simulation import Recording, TracedWorld, record
 
@@ -87,15 +87,18 @@ def _plan_exclusive(seed: int, until_ms: int) -> Plan:
     faults = generate_faults(random, EXCLUSIVE, (4, 10), until_ms)
     callers = 1
     if seed % 4 == 1:  # cordon all hosts and remove one, which leaves its slots unowned for a while
-        faults += [*(Fault(100 + host, "mark", host, for_ms=1900) for host in range(3)), Fault(700, "remove")]
+        faults += [
+            *(PlannedFault(100 + host, "mark", host, for_ms=1900) for host in range(3)),
+            PlannedFault(700, "remove"),
+        ]
     if seed % 4 == 2:  # hosts die with slow store accesses in flight, which their successors overtake; then one leaves
-        faults, callers = [Fault(until_ms, "leave")], 3
+        faults, callers = [PlannedFault(until_ms, "leave")], 3
         for at_ms in range(200, until_ms - 1000, 1200):
-            faults.append(Fault(at_ms, "slow_store", other=899, for_ms=150))
-            faults += [Fault(at_ms + 150, "kill_host", for_ms=10)] * 3
+            faults.append(PlannedFault(at_ms, "slow_store", other=899, for_ms=150))
+            faults += [PlannedFault(at_ms + 150, "kill_host", for_ms=10)] * 3
     if seed % 4 == 3:  # two partitioned leaders both wait for a removed host's lease to expire
-        frozen, removed = Fault(500, "freeze_host", for_ms=3000), Fault(510, "remove")
-        faults = [frozen, removed, Fault(700, "isolate_leader", for_ms=2000)]
+        frozen, removed = PlannedFault(500, "freeze_host", for_ms=3000), PlannedFault(510, "remove")
+        faults = [frozen, removed, PlannedFault(700, "isolate_leader", for_ms=2000)]
     return Plan(
         seed=seed,
         faults=faults,

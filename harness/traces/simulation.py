@@ -7,6 +7,7 @@ import asyncio
 import math
 from collections.abc import Callable, Coroutine
 from functools import partial
+from random import Random
 from typing import Any
 
 from attrs import define, evolve, field, frozen
@@ -14,6 +15,7 @@ from attrs import define, evolve, field, frozen
 from callboard.core.state.slot_records import slot_of
 from callboard.core.state.tracing import Fields, TraceSink
 from callboard.system import System
+from callboard.testing.simulated_cluster import ReplicaProcess
 from callboard.testing.virtual_time import START_S, current_process
 from harness.checkers.history import Recorder
 from harness.simulation.environment.embedded import EmbeddedGroup
@@ -21,9 +23,8 @@ from harness.simulation.environment.hosts import HostProcess
 from harness.simulation.environment.logs import capture_logs
 from harness.simulation.environment.perturbations import PerturbedLoop
 from harness.simulation.environment.sidecars import SidecarProcess
-from harness.simulation.environment.world import ReplicaProcess
-from harness.simulation.faults.disk import DiskFaults
-from harness.simulation.faults.injector import Faults
+from harness.simulation.faults.disk import DiskInjector
+from harness.simulation.faults.injector import Injector
 from harness.simulation.plan import Plan
 from harness.simulation.workloads.standard import StandardWorld
 from harness.traces.model_sidecar import ModelSidecar
@@ -102,8 +103,9 @@ class TracedWorld(StandardWorld):
         at = (self.now_ns() - round(START_S * 1e9)) // 1_000_000
         self.records.append({"at": at, "process": name, "event": event, **fields})
 
-    def _make_system(self, node: str, life: int) -> System:
-        return evolve(super()._make_system(node, life), trace=self.sink)
+    def make_system(self, node: str, random: Random | None = None) -> System:
+        """See `World`."""
+        return evolve(super().make_system(node, random), trace=self.sink)
 
     def _clock_rate(self, name: str) -> float:
         """Return a random clock rate that is a whole number of ticks per millisecond."""
@@ -165,7 +167,7 @@ async def _run(plan: Plan, program: Program | None) -> Recording:
     world.loop.set_exception_handler(lambda _loop, context: world.report_violation("NoUnexpectedErrors", f"{context}"))
     world.start()
     await asyncio.sleep(START_WAIT_S)
-    (DiskFaults(world) if plan.embedded else Faults(world)).schedule()
+    (DiskInjector(world) if plan.embedded else Injector(world)).schedule()
     await asyncio.wait([world.violation], timeout=plan.duration_ms / 1000)
     world.end()
     return Recording(

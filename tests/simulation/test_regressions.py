@@ -12,7 +12,7 @@ from callboard.testing.shared_log import LogTimes
 from harness.checkers.history import History, Note
 from harness.checkers.verdict import Verdict
 from harness.simulation.checkers.history import check_fences
-from harness.simulation.plan import LONG_TIMEOUTS, SLOPPY_CLOCKS, Fault, Plan
+from harness.simulation.plan import LONG_TIMEOUTS, SLOPPY_CLOCKS, Plan, PlannedFault
 from harness.simulation.run import run_plan
 from tests.support.plans import SMALL
 
@@ -28,8 +28,11 @@ def assert_no_violation(plan: Plan) -> None:
 def test_replica_restarts_after_disk_read_error() -> None:
     """The simulator must restart a failed replica, as a service manager would, because it may have the newest log."""
     engine = CoreSettings(election_min_ms=400, election_max_ms=800, heartbeat_ms=100, fallback_ms=1000)
-    without_disk = (Fault(1885, "cut_peers", 221, 36746, 7349), Fault(2648, "replace_disk", 786, 8988, 494))
-    stopped = (Fault(6877, "break_disk", 872, 18324, 1818), Fault(7413, "stop_replica", 902, 25020, 430))
+    without_disk = (
+        PlannedFault(1885, "cut_peers", 221, 36746, 7349),
+        PlannedFault(2648, "replace_disk", 786, 8988, 494),
+    )
+    stopped = (PlannedFault(6877, "break_disk", 872, 18324, 1818), PlannedFault(7413, "stop_replica", 902, 25020, 430))
     assert_no_violation(evolve(SMALL, seed=1367, embedded=engine, duration_ms=8000, faults=(*without_disk, *stopped)))
 
 
@@ -39,14 +42,14 @@ def test_no_host_is_removed_for_waiting_at_a_lost_replica() -> None:
     plan = Plan(
         seed=1048,
         faults=(
-            Fault(8292, "cut_host", 535, 51461, 3141),
-            Fault(8667, "lose_replica", 159, 50050, 0),
-            Fault(8836, "freeze_replica", 345, 32770, 5972),
-            Fault(9547, "power_replica", 77, 37108, 2170),
-            Fault(10387, "die_writing", 286, 59615, 2204),
-            Fault(12906, "isolate_replica", 472, 51563, 3070),
-            Fault(13117, "power_replica", 686, 7163, 977),
-            Fault(13404, "slow_store", 315, 65467, 4752),
+            PlannedFault(8292, "cut_host", 535, 51461, 3141),
+            PlannedFault(8667, "lose_replica", 159, 50050, 0),
+            PlannedFault(8836, "freeze_replica", 345, 32770, 5972),
+            PlannedFault(9547, "power_replica", 77, 37108, 2170),
+            PlannedFault(10387, "die_writing", 286, 59615, 2204),
+            PlannedFault(12906, "isolate_replica", 472, 51563, 3070),
+            PlannedFault(13117, "power_replica", 686, 7163, 977),
+            PlannedFault(13404, "slow_store", 315, 65467, 4752),
         ),
         duration_ms=16000,
         policy=Policy.EVENTUAL,
@@ -84,13 +87,13 @@ def test_callers_drop_streams_after_cluster_reset() -> None:
     plan = Plan(
         seed=3501,
         faults=(
-            Fault(5232, "reuse_address", 372, 56919, 5315),
-            Fault(5697, "restore_backup", 171, 57180, 2774),
-            Fault(5801, "reset_all", 220, 12481, 0),
-            Fault(5933, "ring", 242, 27175, 4258),
-            Fault(6058, "replace_host", 950, 52109, 4836),
-            Fault(6067, "restore_backup", 947, 44853, 638),
-            Fault(6163, "join", 196, 11737, 0),
+            PlannedFault(5232, "reuse_address", 372, 56919, 5315),
+            PlannedFault(5697, "restore_backup", 171, 57180, 2774),
+            PlannedFault(5801, "reset_all", 220, 12481, 0),
+            PlannedFault(5933, "ring", 242, 27175, 4258),
+            PlannedFault(6058, "replace_host", 950, 52109, 4836),
+            PlannedFault(6067, "restore_backup", 947, 44853, 638),
+            PlannedFault(6163, "join", 196, 11737, 0),
         ),
         duration_ms=16000,
         policy=Policy.EVENTUAL,
@@ -111,7 +114,7 @@ def test_callers_drop_streams_after_cluster_reset() -> None:
 @pytest.mark.slow
 def test_store_takeover_is_safe_while_the_only_host_is_cordoned() -> None:
     # The only host is cordoned during the takeover, so slots have no owner or fencing token yet.
-    cordoned, lost = Fault(300, "mark", 0, 0, 3500), Fault(400, "lose_store", 0, 0, 500)
+    cordoned, lost = PlannedFault(300, "mark", 0, 0, 3500), PlannedFault(400, "lose_store", 0, 0, 500)
     assert_no_violation(evolve(SMALL, hosts=1, duration_ms=4000, faults=(cordoned, lost)))
 
 

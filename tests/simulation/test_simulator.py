@@ -16,7 +16,7 @@ from harness.simulation.environment.hosts import HostProcess
 from harness.simulation.environment.perturbations import Perturbation
 from harness.simulation.environment.world import World
 from harness.simulation.monitors.retries import Waste
-from harness.simulation.plan import KINDS, PLANNED, SIDECAR_KINDS, Fault, Plan, QuietKind, draw
+from harness.simulation.plan import KINDS, PLANNED, SIDECAR_KINDS, Plan, PlannedFault, QuietKind, draw
 from harness.simulation.run import run_plan
 from harness.simulation.shrink import shrink
 from harness.simulation.workloads import owned_keys
@@ -57,7 +57,11 @@ def test_cleanup_after_an_expired_lease_is_not_a_second_owner(monkeypatch: pytes
         SMALL, hosts=1, duration_ms=3500, workloads=(), handoff=evolve(SMALL.handoff, failure_timeout_ms=6000)
     )
     for paused_ms in (2600, *range(2200, 2900, 25)):  # the order of the new lease and the next owner's start varies
-        faults = (Fault(500, "freeze_host", 0, 0, paused_ms), Fault(600, "join"), Fault(600, "join"))
+        faults = (
+            PlannedFault(500, "freeze_host", 0, 0, paused_ms),
+            PlannedFault(600, "join"),
+            PlannedFault(600, "join"),
+        )
         result = run_plan(evolve(plan, think_ms=(1000, 3000), faults=faults))
         assert not result.violated, result.text
         if overlaps:
@@ -69,13 +73,13 @@ def test_cleanup_after_an_expired_lease_is_not_a_second_owner(monkeypatch: pytes
 def test_every_kind_of_redundant_work_is_detected() -> None:
     """The simulator's check for needless retries and reconnects must report each kind when faults provoke it."""
     faults = (
-        Fault(100, "store_away", 0, 1, 1500),
-        Fault(100, "cut_host", 0, 0, 2200),
-        Fault(300, "kill_host", 1, 0, 1000),
-        Fault(2500, "reset_all"),
-        Fault(2700, "twin", 1),  # repeats its hello to take over the name
-        Fault(3000, "slow_node", 6, 0, 1000),
-        Fault(3100, "join"),
+        PlannedFault(100, "store_away", 0, 1, 1500),
+        PlannedFault(100, "cut_host", 0, 0, 2200),
+        PlannedFault(300, "kill_host", 1, 0, 1000),
+        PlannedFault(2500, "reset_all"),
+        PlannedFault(2700, "twin", 1),  # repeats its hello to take over the name
+        PlannedFault(3000, "slow_node", 6, 0, 1000),
+        PlannedFault(3100, "join"),
     )
     log, unseen = LogTimes(replies_lost_percent=20), list(Waste)
     plan = evolve(SMALL, duration_ms=4000, think_ms=(1, 30), faults=faults, log=log, quiet=QuietKind.CALM)
@@ -104,7 +108,7 @@ def test_each_kind_of_perturbation_has_an_effect() -> None:
 @pytest.mark.catches("retries_do_not_back_off")
 def test_missing_retry_backoff_is_detected() -> None:
     """Without backoff, the simulator must count more than twice as many retries of calls to a dead host."""
-    plan = evolve(SMALL, duration_ms=2500, callers=2, faults=(Fault(100, "kill_host", for_ms=2400),))
+    plan = evolve(SMALL, duration_ms=2500, callers=2, faults=(PlannedFault(100, "kill_host", for_ms=2400),))
     correct = run_plan(plan)
     with inject_bug(BUGS["retries_do_not_back_off"]):
         buggy = run_plan(plan)
@@ -117,7 +121,7 @@ def test_missing_retry_backoff_is_detected() -> None:
 def test_each_kind_of_fault_has_an_effect(first: int) -> None:
     kinds = ALL_KINDS[first::RUNS]
     faults = tuple(
-        Fault(500 + 700 * at, kind, target=at, other=at * 7919 + at // len(kinds), for_ms=300)
+        PlannedFault(500 + 700 * at, kind, target=at, other=at * 7919 + at // len(kinds), for_ms=300)
         for at, kind in enumerate(kinds * 3)
     )
     sidecars = 2 if SIDECAR_KINDS.keys() & kinds else 0
@@ -129,9 +133,9 @@ def test_each_kind_of_fault_has_an_effect(first: int) -> None:
 @pytest.mark.slow
 def test_faults_can_overlap() -> None:
     # The plan loses a host while it is frozen, starts two sidecars together and sends two concurrent marks.
-    frozen, lost = Fault(500, "freeze_host", for_ms=1000), Fault(600, "lose_host", other=1)
-    sidecars = (Fault(700, "start_sidecar"),) * 2
-    marks = (Fault(800, "mark", 0, 2, 500), Fault(800, "mark", 1, 5, 500))
+    frozen, lost = PlannedFault(500, "freeze_host", for_ms=1000), PlannedFault(600, "lose_host", other=1)
+    sidecars = (PlannedFault(700, "start_sidecar"),) * 2
+    marks = (PlannedFault(800, "mark", 0, 2, 500), PlannedFault(800, "mark", 1, 5, 500))
     result = run_plan(evolve(SMALL, duration_ms=3000, sidecars=1, faults=(frozen, lost, *sidecars, *marks)))
     assert not result.violated, result.text
     assert result.effective["mark"] == 2

@@ -13,7 +13,7 @@ from attrs import Factory, define
 
 from callboard.core.state.versions import Policy
 from callboard.protos.generated import admin_pb2
-from harness.checkers.history import Fault, Note
+from harness.checkers.history import Note, RecordedFault
 from harness.checkers.placement import PLACEMENT
 from harness.cluster.hosts import HostProcess
 from harness.cluster.processes import Cluster, ProcessError, ServerProcess, kill_all
@@ -75,7 +75,7 @@ class _Experiment:
         self.say(f"{self.target.name}: {name} ({FAULT_S:g} s)")
         async with injection as begun_ns:
             await asyncio.sleep(FAULT_S - (time.monotonic_ns() - begun_ns) / 1e9)
-            fault = Fault(name, self.target.name, begun_ns, time.monotonic_ns())
+            fault = RecordedFault(name, self.target.name, begun_ns, time.monotonic_ns())
         if not has_takeover(fault, self._read_samples()):
             raise NoEffectError(f"{name}: no actor id moved during the fault, so none could have had two owners")
         agreed_ns = await self._wait_for_agreement()

@@ -4,7 +4,7 @@ from collections.abc import Collection, Iterable, Sequence
 
 from attrs import evolve, frozen
 
-from harness.checkers.history import Fault, Note
+from harness.checkers.history import Note, RecordedFault
 from harness.checkers.placement import SAMPLE_GAP_NS, count_owners, group_samples
 from harness.faults.samples import SAMPLED_IDS
 
@@ -65,7 +65,7 @@ def find_agreement(samples: Iterable[Note], hosts: Collection[str]) -> tuple[int
     return interval
 
 
-def has_takeover(fault: Fault, samples: Iterable[Note]) -> bool:
+def has_takeover(fault: RecordedFault, samples: Iterable[Note]) -> bool:
     """Return whether, during a fault, some host served an id that it did not serve when the fault began."""
     for notes in group_samples(samples).values():
         before = next((each.fields["serves"] for each in reversed(notes) if each.at_ns <= fault.begun_ns), ())
@@ -75,7 +75,7 @@ def has_takeover(fault: Fault, samples: Iterable[Note]) -> bool:
     return False
 
 
-def measure(fault: Fault, samples: Sequence[Note], agreed_ns: int | None, counterexample: str) -> Result:
+def measure(fault: RecordedFault, samples: Sequence[Note], agreed_ns: int | None, counterexample: str) -> Result:
     """Measure from the start of a fault until it has healed and the hosts agree, or else until the last sample."""
     until_ns = max(each.at_ns for each in samples) if agreed_ns is None else max(agreed_ns, fault.ended_ns)
 

@@ -5,7 +5,7 @@ from collections.abc import Iterable
 
 from attrs import define, field
 
-from harness.checkers.history import Fault, History
+from harness.checkers.history import History, RecordedFault
 from harness.faults.nemesis import NEMESES
 from harness.faults.report.charts import Band, Chart
 
@@ -32,12 +32,12 @@ class View:
         """Convert a timestamp to seconds since the start of the run."""
         return (at_ns - self.first_ns) / 1e9
 
-    def make_band(self, fault: Fault) -> Band:
+    def make_band(self, fault: RecordedFault) -> Band:
         """Return the background band for a fault."""
         title = f"{fault.kind} on {fault.target}"
         return Band(self.to_seconds(fault.begun_ns), self.to_seconds(fault.ended_ns), pick_colour(fault), title)
 
-    def faults(self) -> list[Fault]:
+    def faults(self) -> list[RecordedFault]:
         """Return the faults sorted by start time."""
         return sorted(self.history.faults, key=lambda fault: fault.begun_ns)
 
@@ -75,7 +75,7 @@ class View:
         return ABSOLUTE.sub(shifted, text)
 
 
-def pick_colour(fault: Fault) -> str:
+def pick_colour(fault: RecordedFault) -> str:
     """Return the color for a fault's type of target."""
     if fault.kind in NEMESES and NEMESES[fault.kind].hits == "links":
         return "var(--network)"

@@ -10,9 +10,9 @@ from attrs import define, field
 
 from callboard.core.state.slot_records import WEIGHT_DEFAULT, slot_of
 from callboard.protos.generated import admin_pb2
+from callboard.testing.simulated_cluster import ADMIN
 from callboard.transport import StatusError
 from harness.checkers.history import Outcome
-from harness.simulation.environment.transport import OPERATOR
 from harness.simulation.environment.world import World
 from harness.simulation.workloads.actors import KINDS
 
@@ -23,24 +23,13 @@ WEIGHED = ("ghost-1", "ghost-2")
 """Unused host names whose weights serve as registers."""
 
 
-async def ask(world: World, replica: str, method: str, request: Any, *, timeout_ms: int = 3000) -> bytes:
-    """Send one request to one replica. Raises StatusError."""
-    channel = world.network.transport(OPERATOR).dial(replica, message_bytes=1 << 22)
-    try:
-        return await channel.unary(
-            f"/callboard.admin.v1.Admin/{method}", request.SerializeToString(), timeout_ms=timeout_ms
-        )
-    finally:
-        await channel.close()
-
-
 async def change(world: World, method: str, **fields: Any) -> bool | None:
     """Send an admin change to the replicas in rotation until one acknowledges it.
 
     Returns:
         Whether it changed anything, or None if no attempt was acknowledged and the outcome is unknown.
     """
-    addresses, may_be_done, request_id = itertools.cycle(world.cluster.split(",")), False, ""
+    addresses, may_be_done, request_id = itertools.cycle(world.addresses.split(",")), False, ""
     for _ in range(ATTEMPTS):
         if not may_be_done:  # a new id, so that the log shows if a replica was wrong when it said "nothing was changed"
             world.changes += 1
@@ -48,7 +37,7 @@ async def change(world: World, method: str, **fields: Any) -> bool | None:
         kind = getattr(admin_pb2, f"{method}Request")
         request = kind(namespace=world.plan.namespace, request_id=request_id, **fields)
         try:
-            reply = await ask(world, next(addresses), method, request)
+            reply = await world.ask(next(addresses), method, request)
         except StatusError as error:
             may_be_done |= not error.had_no_effect
             if not may_be_done:
@@ -61,7 +50,7 @@ async def change(world: World, method: str, **fields: Any) -> bool | None:
 
 async def back_up(world: World, request: admin_pb2.BackupRequest | None = None, cluster: str = "") -> bytes | None:
     """Return a backup from the first replica that gives one; None if none does."""
-    for replica in (cluster or world.cluster).split(","):
+    for replica in (cluster or world.addresses).split(","):
         with suppress(StatusError, TimeoutError):
             chunks = await _stream(world, replica, "Backup", request or admin_pb2.BackupRequest())
             return b"".join(admin_pb2.BackupChunk.FromString(chunk).content for chunk in chunks)
@@ -71,7 +60,7 @@ async def back_up(world: World, request: admin_pb2.BackupRequest | None = None, 
 async def restore(world: World, content: bytes, successor: str = "", cluster: str = "") -> bool:
     """Restore a backup through whichever replica leads. Returns whether that succeeded."""
     request = admin_pb2.RestoreChunk(content=content, successor=successor, take_store=not successor)
-    for replica in itertools.islice(itertools.cycle((cluster or world.cluster).split(",")), ATTEMPTS):
+    for replica in itertools.islice(itertools.cycle((cluster or world.addresses).split(",")), ATTEMPTS):
         with suppress(StatusError, TimeoutError):
             await _stream(world, replica, "Restore", request)
             return True
@@ -85,7 +74,7 @@ async def move(world: World, former: str, new: str) -> None:
     while not group:
         for replica in new.split(","):
             with suppress(StatusError):
-                reply = await ask(world, replica, "Status", admin_pb2.StatusRequest(linearizable=True))
+                reply = await world.ask(replica, "Status", admin_pb2.StatusRequest(linearizable=True))
                 group = group or admin_pb2.StatusReply.FromString(reply).successor_name
         await asyncio.sleep(0.2)
     request = admin_pb2.BackupRequest(successor=group, successor_addresses=new.split(","))
@@ -97,8 +86,8 @@ async def move(world: World, former: str, new: str) -> None:
 
 
 async def _stream(world: World, replica: str, method: str, request: Any) -> list[bytes]:
-    channel = world.network.transport(OPERATOR).dial(replica, message_bytes=1 << 22)
-    call = channel.stream(f"/callboard.admin.v1.Admin/{method}")
+    channel = world.dial_as_operator(replica)
+    call = channel.stream(f"/{ADMIN}/{method}")
     try:
         async with asyncio.timeout(STREAM_S):
             await call.write(request.SerializeToString())
@@ -159,7 +148,7 @@ class Operator:
         request = admin_pb2.ListMembersRequest(namespace=world.plan.namespace, linearizable=True)
         number = recorder.invoke(self._process, "read", key)
         try:
-            response = await ask(world, self.random.choice(world.cluster.split(",")), "ListMembers", request)
+            response = await world.ask(self.random.choice(world.addresses.split(",")), "ListMembers", request)
         except StatusError as error:
             recorder.complete(number, Outcome.FAIL, error=str(error))
             return False
@@ -182,7 +171,7 @@ class Operator:
         world = self.world
         request = admin_pb2.LookupRequest(namespace=world.plan.namespace, actor_type=actor_type, actor_id=actor_id)
         try:
-            response = await ask(world, self.random.choice(world.cluster.split(",")), "Lookup", request)
+            response = await world.ask(self.random.choice(world.addresses.split(",")), "Lookup", request)
         except StatusError:
             return
         reply = admin_pb2.LookupReply.FromString(response)

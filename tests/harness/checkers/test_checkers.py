@@ -10,7 +10,7 @@ from callboard.core.state.versions import Policy
 from harness.checkers.activations import check_exactly_one, check_one_turn, check_single_activation, check_turn_based
 from harness.checkers.effects import check_acknowledged_once, check_fences, check_saves
 from harness.checkers.grants import check_grants, check_leases
-from harness.checkers.history import Fault, History, Note, Outcome
+from harness.checkers.history import History, Note, Outcome, RecordedFault
 from harness.checkers.owned_keys import check_keys_run, check_single_owner
 from harness.checkers.processes import check_logs, check_processes, check_replicas
 from harness.checkers.recovery import check_failover, check_recovery
@@ -82,7 +82,7 @@ def key(incarnation: int, fence: int, begun_ms: int, leased_ms: int) -> Note:
 
 
 EXPECTED_KEYS = note("keys_wanted", 20, keys=["a", "b"], since_ns=10 * MS)
-LATER_CLOCKS = (Fault("clock_rate", "h1", 5 * S * MS, 6 * S * MS),)
+LATER_CLOCKS = (RecordedFault("clock_rate", "h1", 5 * S * MS, 6 * S * MS),)
 WATCHED = note("watched", processes=["r1", "h1"])
 VALID_HISTORIES: tuple[tuple[Callable[[History], CheckResult], tuple[Note, ...]], ...] = (
     (check_single_activation, (turn("x", 0, 5), turn("x", 6, 8), turn("y", 9, 12, fence=2))),
@@ -160,7 +160,7 @@ def test_no_checker_passes_an_empty_history(policy: Policy) -> None:
 
 def test_fencing_check_distrusts_timestamps_after_a_clock_fault() -> None:
     stale = history(turn("y", 1000, 1010, fence=2), store(1, 1500))
-    clocks = evolve(stale, faults=(Fault("clock_rate", "h1", 0, 1),))
+    clocks = evolve(stale, faults=(RecordedFault("clock_rate", "h1", 0, 1),))
     assert check_fences(evolve(stale, faults=LATER_CLOCKS)).verdict is Verdict.INVALID
     assert check_fences(clocks).verdict is Verdict.VALID
 
@@ -181,7 +181,7 @@ def test_append_must_be_saved_before_acknowledgement() -> None:
     assert check_saves(late).explanation == (
         "value 1 of k, acknowledged at 1000.000 ms, was saved only at 1400.000 ms",
     )
-    clocks = (Fault("clock_rate", "h1", 0, 1),)
+    clocks = (RecordedFault("clock_rate", "h1", 0, 1),)
     assert check_saves(evolve(late, faults=clocks)).verdict is Verdict.VALID
     assert check_saves(evolve(late, faults=LATER_CLOCKS)).verdict is Verdict.INVALID
     assert check_saves(evolve(dropped, faults=clocks)).verdict is Verdict.INVALID
@@ -204,8 +204,8 @@ def taken_over(at_ms: int, slot: int = 0) -> tuple[Note, Note]:
 
 
 def test_silent_host_must_fail_over() -> None:
-    def verdict(*notes: Note, faults: tuple[Fault, ...] = (), until_s: int = 20, hit: str = "x") -> Verdict:
-        pause = Fault("pause", hit, 10 * S * MS, until_s * S * MS, effect="stopped")
+    def verdict(*notes: Note, faults: tuple[RecordedFault, ...] = (), until_s: int = 20, hit: str = "x") -> Verdict:
+        pause = RecordedFault("pause", hit, 10 * S * MS, until_s * S * MS, effect="stopped")
         notes = (note("failover", within_ms=6500), turn("x", 9500, 9501), settled(30 * S), *notes)
         written = operation("write", 10 * S * MS + 1, 11 * S * MS, 7)
         return check_failover(evolve(history(*notes, operations=(written,)), faults=(pause, *faults))).verdict
@@ -223,14 +223,14 @@ def test_silent_host_must_fail_over() -> None:
     )
     assert verdict(note("stall", 15 * S, late_ms=500), *taken_over(18 * S)) is Verdict.VALID, "despite the stall"
     assert verdict(note("stall", 19 * S, late_ms=500)) is Verdict.INVALID, "the stall came after the bound"
-    assert verdict(faults=(Fault("kill", "replica-1", 0, 12 * S * MS),)) is Verdict.NOT_EXERCISED
+    assert verdict(faults=(RecordedFault("kill", "replica-1", 0, 12 * S * MS),)) is Verdict.NOT_EXERCISED
 
 
 @pytest.mark.parametrize("hit", ["x", "a"])
 def test_later_fault_does_not_excuse_slow_failover(hit: str) -> None:
     def verdict(at_s: int, target: str = "b") -> Verdict:
-        kill = Fault("kill", hit, 10 * S * MS, 30 * S * MS, effect="gone")
-        other = Fault("pause", target, at_s * S * MS, (at_s + 5) * S * MS)
+        kill = RecordedFault("kill", hit, 10 * S * MS, 30 * S * MS, effect="gone")
+        other = RecordedFault("pause", target, at_s * S * MS, (at_s + 5) * S * MS)
         notes = (
             note("failover", within_ms=6500),
             note("group", members=["a", "b", "c"], serves_within_ms=14 * S, recovers_within_ms=2 * S),
@@ -255,7 +255,7 @@ def test_failover_is_required_when_replica_and_host_are_both_lost() -> None:
             note("replica", 12 * S, replica=leader, leads=True, epoch=2),
             settled(40 * S),
         )
-        cut = Fault("partition", hit, 10 * S * MS, 30 * S * MS, effect="cut")
+        cut = RecordedFault("partition", hit, 10 * S * MS, 30 * S * MS, effect="cut")
         written = operation("write", write_s * S * MS, write_s * S * MS)
         return "".join(check_failover(History((written,), (cut,), notes)).explanation)
 
@@ -267,7 +267,7 @@ def test_failover_is_required_when_replica_and_host_are_both_lost() -> None:
 
 def test_quick_host_restart_is_not_a_failover() -> None:
     kill, written = (
-        Fault("kill", "x", 10 * S * MS, 30 * S * MS, effect="gone"),
+        RecordedFault("kill", "x", 10 * S * MS, 30 * S * MS, effect="gone"),
         operation("write", 11 * S * MS, 11 * S * MS),
     )
     started = note("process", 12 * S, name="x", what="started")
@@ -279,7 +279,7 @@ def test_quick_host_restart_is_not_a_failover() -> None:
 def test_quick_replica_restart_is_not_a_failover(kind: str, count: int) -> None:
     group = note("group", members=["a", "b", "c"], serves_within_ms=14 * S, recovers_within_ms=2 * S)
     served = tuple(operation(each, 20 * S * MS, 20 * S * MS, key="list/k1") for each in ("read", "write"))
-    run = History(served, (Fault(kind, "a", 10 * S * MS, 30 * S * MS, effect="gone"),), (group,))
+    run = History(served, (RecordedFault(kind, "a", 10 * S * MS, 30 * S * MS, effect="gone"),), (group,))
     assert check_failover(run).stats["lost_minorities"] == count
 
 
@@ -289,7 +289,7 @@ def test_quick_replica_restart_is_not_a_failover(kind: str, count: int) -> None:
 def test_brief_replica_outage_is_not_a_failover(kind: str, what: str) -> None:
     group = note("group", members=["a", "b", "c"], serves_within_ms=14 * S, recovers_within_ms=2 * S)
     served = tuple(operation(each, 20 * S * MS, 20 * S * MS, key="list/k1") for each in ("read", "write"))
-    faults = (Fault(kind, "a (leader)", 10 * S * MS, 30 * S * MS, effect="gone"),)
+    faults = (RecordedFault(kind, "a (leader)", 10 * S * MS, 30 * S * MS, effect="gone"),)
     assert check_failover(History(served, faults, (group,))).stats["lost_minorities"] == 1
     half = note("process", 20 * S, name="a", what=what)
     assert check_failover(History(served, faults, (group, half))).stats["lost_minorities"] == 0
@@ -297,7 +297,10 @@ def test_brief_replica_outage_is_not_a_failover(kind: str, what: str) -> None:
 
 def test_outage_despite_a_healthy_majority_is_a_violation() -> None:
     def explain(*notes: Note, write_s: int = 20, call_s: int = 20, hit: str = "a (leader)", calm_s: int = 1) -> str:
-        faults = (Fault("kill", hit, 10 * S * MS, 30 * S * MS, effect="gone"), Fault("kill", "x", 0, calm_s * S * MS))
+        faults = (
+            RecordedFault("kill", hit, 10 * S * MS, 30 * S * MS, effect="gone"),
+            RecordedFault("kill", "x", 0, calm_s * S * MS),
+        )
         writes = (operation("write", at_s * S * MS, at_s * S * MS) for at_s in (2, write_s))
         calls = (operation("read", at_s * S * MS, at_s * S * MS, key="list/k1") for at_s in (2, call_s))
         notes += (
@@ -324,7 +327,7 @@ def test_failover_check_requires_the_new_owner_to_serve_calls() -> None:
     def explain(
         *calls: tuple[int, int, Outcome], hit: str = "x", key: str = "list/k1", by: str = "y"
     ) -> tuple[str, ...]:
-        cut = Fault("partition", hit, 10 * S * MS, 25 * S * MS, effect="cut")
+        cut = RecordedFault("partition", hit, 10 * S * MS, 25 * S * MS, effect="cut")
         notes = (note("failover", within_ms=6500), turn("x", 9500, 9501), *taken_over(14 * S))
         operations = [operation("write", 10 * S * MS + 1, 11 * S * MS, 7)]
         for called_s, returned_s, outcome in calls:
@@ -346,8 +349,8 @@ def test_failover_check_requires_the_new_owner_to_serve_calls() -> None:
 
 
 def test_host_failover_is_required_while_the_leader_is_stable() -> None:
-    def verdict(*polls: tuple[int, str, int], written_s: int = 9, faults: tuple[Fault, ...] = ()) -> Verdict:
-        kill = Fault("kill", "x", 10 * S * MS, 20 * S * MS, effect="killed")
+    def verdict(*polls: tuple[int, str, int], written_s: int = 9, faults: tuple[RecordedFault, ...] = ()) -> Verdict:
+        kill = RecordedFault("kill", "x", 10 * S * MS, 20 * S * MS, effect="killed")
         notes = [note("failover", within_ms=6500), turn("x", 9500, 9501), settled(30 * S)]
         notes += (note("replica", at * S, replica=name, leads=bool(epoch), epoch=epoch) for at, name, epoch in polls)
         written = operation("write", written_s * S * MS, written_s * S * MS + 1, 7)
@@ -356,7 +359,7 @@ def test_host_failover_is_required_while_the_leader_is_stable() -> None:
     stays = ((10, "r1", 1), (10, "r2", 0), (19, "r1", 1))
     assert verdict(*stays) is verdict((5, "r1", 0), *stays, (21, "r1", 0)) is Verdict.INVALID
     assert verdict() is verdict((10, "r1", 1), (11, "r1", 0)) is verdict(*stays, (19, "r2", 2)) is Verdict.NOT_EXERCISED
-    no_quorum = Fault("kill", "r2,r3", 6 * S * MS, 9 * S * MS)  # still restarting when the host crashes
+    no_quorum = RecordedFault("kill", "r2,r3", 6 * S * MS, 9 * S * MS)  # still restarting when the host crashes
     assert verdict(*stays, written_s=5, faults=(no_quorum,)) is Verdict.NOT_EXERCISED
 
 
@@ -368,8 +371,8 @@ def test_failover_durations_are_measured() -> None:
         *taken_over(13 * S),
     )
     faults = (
-        Fault("kill", "x", 10 * S * MS, 20 * S * MS, effect="gone"),
-        Fault("kill", "a", 30 * S * MS, 50 * S * MS, effect="gone"),
+        RecordedFault("kill", "x", 10 * S * MS, 20 * S * MS, effect="gone"),
+        RecordedFault("kill", "a", 30 * S * MS, 50 * S * MS, effect="gone"),
     )
     writes = tuple(operation("write", at_s * S * MS, at_s * S * MS) for at_s in (11, *range(34, 50)))
     assert measure_recovery(History(writes, faults, notes))["replica failover"] == [20], "no actor responded"

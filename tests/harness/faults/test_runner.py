@@ -12,7 +12,7 @@ import pytest
 from attrs import evolve
 
 from callboard.host.client.invoker import Invoker
-from harness.checkers.history import Fault, Note, Recorder
+from harness.checkers.history import Note, RecordedFault, Recorder
 from harness.checkers.verdict import CheckResult, Verdict
 from harness.faults.callers import Callers
 from harness.faults.cluster import FaultCluster
@@ -170,13 +170,15 @@ async def test_only_a_generated_fault_may_have_no_target(*, kind: str, is_genera
 
 def test_coverage_gaps_are_listed() -> None:
     moved = history(turn("h1", 0, 5), turn("h2", 6, 8, fence=2))
-    kill = Fault("kill", "h1", 1, 2, effect="killed, and gone")
-    assert list_unexercised(evolve(moved, faults=(PAUSE, kill, Fault("kill", "nobody", 1, 2)))) == []
+    kill = RecordedFault("kill", "h1", 1, 2, effect="killed, and gone")
+    assert list_unexercised(evolve(moved, faults=(PAUSE, kill, RecordedFault("kill", "nobody", 1, 2)))) == []
     assert list_unexercised(evolve(history(turn("h1", 0, 5)), faults=(kill,))) == ["no actor moved, in spite of kill"]
-    unproved = evolve(moved, faults=(Fault("pause", "h1", 1, 2, problem="it ran on"),))
+    unproved = evolve(moved, faults=(RecordedFault("pause", "h1", 1, 2, problem="it ran on"),))
     assert list_unexercised(unproved) == ["no proof that pause on h1 had an effect: it ran on"]
     assert list_unexercised(history(note("missing", operations=["read of a list"]))) == ["no read of a list succeeded"]
-    assert list_unexercised(evolve(moved, faults=(Fault("kill", "nobody", 1, 2),))) == ["no fault found a target"]
+    assert list_unexercised(evolve(moved, faults=(RecordedFault("kill", "nobody", 1, 2),))) == [
+        "no fault found a target"
+    ]
     seen, unseen, unanswered = (operation("read", 0, returned, key="list/k1") for returned in (5, 5, None))
     traced = note("turn", **turn("h1", 0, 5).fields, token=str(seen.number))
     (problem,) = list_unexercised(history(traced, operations=(seen, unseen, unanswered)))

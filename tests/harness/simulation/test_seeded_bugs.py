@@ -14,7 +14,7 @@ from callboard.core.state.versions import Policy
 from callboard.testing.shared_log import LogTimes
 from harness.seeded_bugs import BUGS, inject_bug
 from harness.simulation.monitors.raft import DurableBeforeSend
-from harness.simulation.plan import Fault, Plan, QuietKind
+from harness.simulation.plan import Plan, PlannedFault, QuietKind
 from harness.simulation.run import run_plan
 from tests.seeded_bugs.seeds import RecordedSeeds
 from tests.support.claims import catching
@@ -37,27 +37,30 @@ SHORT = evolve(TIMES, lease_ms=300, drain_ms=50, margin_ms=50, tick_ms=50, failu
 """These leases are short enough to expire while requests to a slow store are in flight."""
 LONG_TIMEOUTS = evolve(TIMES, failure_timeout_ms=6000)
 
-JOINS = Fault(500, "join"), Fault(1500, "join")
-TWIN = (Fault(800, "twin"),)
-LOST = (Fault(500, "lose_host", 0, 1),)
-ELECTIONS = tuple(Fault(500 * number, "elect", number) for number in range(1, 5))
+JOINS = PlannedFault(500, "join"), PlannedFault(1500, "join")
+TWIN = (PlannedFault(800, "twin"),)
+LOST = (PlannedFault(500, "lose_host", 0, 1),)
+ELECTIONS = tuple(PlannedFault(500 * number, "elect", number) for number in range(1, 5))
 CHANGES_AT_ELECTIONS = tuple(
     fault
     for number, kind in enumerate(("join", "join", "leave", "join", "leave"))
-    for fault in (Fault(500 + 500 * number, kind), Fault(505 + 500 * number, "elect", number))
+    for fault in (PlannedFault(500 + 500 * number, kind), PlannedFault(505 + 500 * number, "elect", number))
 )
-MARKS_AT_ELECTIONS = (*ELECTIONS, *(Fault(each.at_ms - 10, "mark", 0, 2, 500) for each in ELECTIONS))
+MARKS_AT_ELECTIONS = (*ELECTIONS, *(PlannedFault(each.at_ms - 10, "mark", 0, 2, 500) for each in ELECTIONS))
 SIDECAR_CHURN = tuple(
     fault
     for number in range(1, 9)
-    for fault in (Fault(300 * number, "reset_sidecar", number), Fault(310 * number, "change_types", number + 1, number))
+    for fault in (
+        PlannedFault(300 * number, "reset_sidecar", number),
+        PlannedFault(310 * number, "change_types", number + 1, number),
+    )
 )
-CRASHES = tuple(Fault(500 * number, "kill_replica", number, 0, 100) for number in range(1, 6))
+CRASHES = tuple(PlannedFault(500 * number, "kill_replica", number, 0, 100) for number in range(1, 6))
 
 
-def cut(for_ms: int) -> Fault:
+def cut(for_ms: int) -> PlannedFault:
     """Return a fault that partitions one host from all replicas."""
-    return Fault(500, "cut_host", 0, 0, for_ms)
+    return PlannedFault(500, "cut_host", 0, 0, for_ms)
 
 
 def require_violation(name: str, expected: str, plan: Plan) -> None:
@@ -87,7 +90,7 @@ def require_violation(name: str, expected: str, plan: Plan) -> None:
         catching(
             "heartbeat_reply_skips_the_sync",
             "DurableBeforeSend: r. acknowledges",
-            evolve(EMBEDDED, faults=tuple(Fault(500, "freeze_replica", number, 0, 300) for number in range(2))),
+            evolve(EMBEDDED, faults=tuple(PlannedFault(500, "freeze_replica", number, 0, 300) for number in range(2))),
         ),
         catching(
             "relays_wait_longer_for_each_leader",
@@ -97,7 +100,7 @@ def require_violation(name: str, expected: str, plan: Plan) -> None:
                 duration_ms=8000,
                 log=LogTimes(replies_lost_percent=0, lag_percent=0),
                 quiet=QuietKind.ELECTIONS,
-                faults=tuple(Fault(800 * number, "elect") for number in range(1, 10)),
+                faults=tuple(PlannedFault(800 * number, "elect") for number in range(1, 10)),
             ),
         ),
         catching("version_never_rises", "GenerationExact", SIDECARS),
@@ -107,12 +110,14 @@ def require_violation(name: str, expected: str, plan: Plan) -> None:
             evolve(IDLE, faults=CHANGES_AT_ELECTIONS, log=LogTimes(late_percent=100, inherited_percent=0)),
         ),
         catching(
-            "leaves_reshuffle", "MinimalMovement: .* both of which stay", evolve(IDLE, faults=(Fault(500, "leave"),))
+            "leaves_reshuffle",
+            "MinimalMovement: .* both of which stay",
+            evolve(IDLE, faults=(PlannedFault(500, "leave"),)),
         ),
         catching(
             "restarts_reshuffle",
             "MinimalMovement: .* of the same name",
-            evolve(IDLE, faults=(Fault(500, "kill_host"),)),
+            evolve(IDLE, faults=(PlannedFault(500, "kill_host"),)),
         ),
         catching("new_hosts_get_only_free_slots", "Balance", IDLE),
         catching("fencing_tokens_decrease", "FenceMonotonic: fence of .* falls", IDLE),
@@ -120,7 +125,7 @@ def require_violation(name: str, expected: str, plan: Plan) -> None:
         catching(
             "admin_reads_skip_quorum",
             "LinearizableMembership: key mark/",
-            evolve(IDLE, duration_ms=8000, faults=(Fault(500, "isolate_replica", 0, 0, 7000),)),
+            evolve(IDLE, duration_ms=8000, faults=(PlannedFault(500, "isolate_replica", 0, 0, 7000),)),
         ),
         catching(
             "unknown_change_reported_as_not_executed",
@@ -134,7 +139,7 @@ def require_violation(name: str, expected: str, plan: Plan) -> None:
             evolve(
                 IDLE,
                 log=LogTimes(lag_percent=60, lag_ms=(300, 800)),
-                faults=tuple(Fault(300 * number, ("join", "reset_all")[number % 2]) for number in range(1, 9)),
+                faults=tuple(PlannedFault(300 * number, ("join", "reset_all")[number % 2]) for number in range(1, 9)),
             ),
         ),
         catching("ranges_are_lost", "TableAgreement", IDLE),
@@ -146,18 +151,24 @@ def require_violation(name: str, expected: str, plan: Plan) -> None:
         catching(
             "tombstone_removed_immediately",
             "GoneImpliesLeaseExpired",
-            evolve(BUSY, faults=(cut(2400), Fault(520, "remove"))),
+            evolve(BUSY, faults=(cut(2400), PlannedFault(520, "remove"))),
         ),
         catching(
             "new_leader_does_not_wait",
             "GoneImpliesLeaseExpired",
-            evolve(BUSY, handoff=LONG_TIMEOUTS, faults=(cut(2600), Fault(520, "elect"), Fault(1000, "remove"))),
+            evolve(
+                BUSY,
+                handoff=LONG_TIMEOUTS,
+                faults=(cut(2600), PlannedFault(520, "elect"), PlannedFault(1000, "remove")),
+            ),
         ),
         catching("renewal_skips_quorum_check", "GoneImpliesLeaseExpired: .* after the last quorum check", BUSY),
         catching(
             "an_earlier_entry_confirms_the_leader",
             "GoneImpliesLeaseExpired: .* after the last quorum check",
-            evolve(BUSY, faults=(Fault(200, "other_namespace", 0, 0, 2500),) * 3, log=LogTimes(commit_ms=(80, 120))),
+            evolve(
+                BUSY, faults=(PlannedFault(200, "other_namespace", 0, 0, 2500),) * 3, log=LogTimes(commit_ms=(80, 120))
+            ),
         ),
         catching("lease_from_receipt", "GoneImpliesLeaseExpired: .* after the last quorum check", BUSY),
         catching(
@@ -166,17 +177,17 @@ def require_violation(name: str, expected: str, plan: Plan) -> None:
         catching(
             "any_process_can_deregister_host",
             "GoneImpliesLeaseExpired",
-            evolve(BUSY, faults=(Fault(500, "lie", 0, 0, 2400),)),
+            evolve(BUSY, faults=(PlannedFault(500, "lie", 0, 0, 2400),)),
         ),
         catching(
             "old_group_renews_leases",
             "GoneImpliesLeaseExpired",
-            evolve(BUSY, duration_ms=8000, faults=(Fault(500, "move_cluster"),)),
+            evolve(BUSY, duration_ms=8000, faults=(PlannedFault(500, "move_cluster"),)),
         ),
         catching(
             "admits_to_lost_slot",
             "TurnsInsideGrants: .* admits",
-            evolve(LONG, callers=4, long_percent=80, faults=(Fault(300, "cut_host", 2, 0, 2500), *JOINS)),
+            evolve(LONG, callers=4, long_percent=80, faults=(PlannedFault(300, "cut_host", 2, 0, 2500), *JOINS)),
         ),
         catching(
             "lease_check_ignores_the_fence",
@@ -192,12 +203,12 @@ def require_violation(name: str, expected: str, plan: Plan) -> None:
         catching(
             "reads_ignore_fencing_token",
             "StoreHasOneCluster",
-            evolve(BUSY, faults=(Fault(500, "lose_store", 0, 0, 2000),)),
+            evolve(BUSY, faults=(PlannedFault(500, "lose_store", 0, 0, 2000),)),
         ),
         catching(
             "hosts_serve_any_cluster",
             "CallsStayInCluster",
-            evolve(BUSY, faults=(Fault(500, "reuse_address", 0, 0, 2500),)),
+            evolve(BUSY, faults=(PlannedFault(500, "reuse_address", 0, 0, 2500),)),
         ),
         # -- liveness
         catching("silent_hosts_are_not_evicted", "Convergence: members .* are not running", evolve(IDLE, faults=LOST)),
@@ -207,24 +218,30 @@ def require_violation(name: str, expected: str, plan: Plan) -> None:
         catching(
             "grace_without_end",
             "Convergence: members are",
-            evolve(SIDECARS, hosts=1, faults=(Fault(500, "kill_leader", 0, 0, 2000), Fault(520, "stop_sidecar"))),
+            evolve(
+                SIDECARS,
+                hosts=1,
+                faults=(PlannedFault(500, "kill_leader", 0, 0, 2000), PlannedFault(520, "stop_sidecar")),
+            ),
         ),
         catching(
             "one_slow_host_delays_all",
             "SlowHostIsolation: .* though no former owner is slow",
-            evolve(IDLE, handoff=LONG_TIMEOUTS, faults=(Fault(2800, "lose_host", 0, 1), Fault(2850, "join"))),
+            evolve(
+                IDLE, handoff=LONG_TIMEOUTS, faults=(PlannedFault(2800, "lose_host", 0, 1), PlannedFault(2850, "join"))
+            ),
         ),
         # -- actors and their callers
         catching("calls_skip_the_turn_lock", "TurnBased", BUSY),
         catching(
             "late_turn_reported_as_not_executed",
             "DefiniteOrUnknown: .* had a turn",
-            evolve(BUSY, duration_ms=6000, faults=(Fault(500, "slow_store", 0, 899, 5000),)),
+            evolve(BUSY, duration_ms=6000, faults=(PlannedFault(500, "slow_store", 0, 899, 5000),)),
         ),
         catching(
             "unknown_outcomes_retried",
             "DefiniteOrUnknown: .* (appears 2 times|is not linearizable)",
-            evolve(BUSY, faults=tuple(Fault(500 * number, "reset_all") for number in range(1, 6))),
+            evolve(BUSY, faults=tuple(PlannedFault(500 * number, "reset_all") for number in range(1, 6))),
         ),
         catching(
             "the_store_reads_from_a_lagging_copy",
@@ -241,8 +258,8 @@ def require_violation(name: str, expected: str, plan: Plan) -> None:
                     callers=4,
                     long_percent=20,
                     faults=(
-                        Fault(200, "slow_store", 0, 899, 1500),
-                        *(Fault(1690 + n, "kill_host", n, 0, 300) for n in (0, 1)),
+                        PlannedFault(200, "slow_store", 0, 899, 1500),
+                        *(PlannedFault(1690 + n, "kill_host", n, 0, 300) for n in (0, 1)),
                     ),
                 ),
             )
@@ -257,40 +274,44 @@ def require_violation(name: str, expected: str, plan: Plan) -> None:
                 callers=4,
                 actors=20,
                 think_ms=(1, 20),
-                faults=(Fault(300, "slow_store", 0, 298, 3700), Fault(600, "freeze_host", 0, 0, 2300)),
+                faults=(PlannedFault(300, "slow_store", 0, 298, 3700), PlannedFault(600, "freeze_host", 0, 0, 2300)),
             ),
         ),
         catching(
             "new_leader_misses_leave_request",
             "PlannedChanges: .* could not hand off its actors",
-            evolve(IDLE, faults=(Fault(500, "stop_replica", 0, 1, 300), Fault(550, "leave"))),
+            evolve(IDLE, faults=(PlannedFault(500, "stop_replica", 0, 1, 300), PlannedFault(550, "leave"))),
         ),
         catching("cancels_immediately", "PlannedChanges", evolve(BUSY, faults=JOINS)),
         catching(
             "lost_reminders_are_acknowledged",
             "RemindersFire: .* neither delivered nor in the store",
-            evolve(BUSY, faults=(Fault(500, "store_rejects", 0, 1, 2000),)),
+            evolve(BUSY, faults=(PlannedFault(500, "store_rejects", 0, 1, 2000),)),
         ),
         catching(
-            "new_owner_ignores_reminders", "RemindersFire: .* was due", evolve(BUSY, faults=(Fault(2000, "leave"),))
+            "new_owner_ignores_reminders",
+            "RemindersFire: .* was due",
+            evolve(BUSY, faults=(PlannedFault(2000, "leave"),)),
         ),
         catching("keys_move_before_functions_return", "SingleActivation: .* starts key", evolve(IDLE, faults=JOINS)),
         catching("only_the_first_grant_starts_keys", "EventuallyServed: key", evolve(IDLE, hosts=2, faults=LOST)),
         catching("cancelled_reminders_stay", "RemindersFire: .* after it was cancelled", BUSY),
         catching("periods_count_from_the_delivery", "RemindersFire: .* drifted from its schedule", BUSY),
         *(
-            catching(bug, "SeenIsStored: .*Turnstile", evolve(BUSY, faults=(Fault(500, "slow_store", 0, 0, 2000),)))
+            catching(
+                bug, "SeenIsStored: .*Turnstile", evolve(BUSY, faults=(PlannedFault(500, "slow_store", 0, 0, 2000),))
+            )
             for bug in ("batches_reply_before_commit", "turns_reply_before_commit")
         ),
         catching(
             "group_commit_replies_when_queued",
             "SeenIsStored",
-            evolve(BUSY, faults=(Fault(500, "store_away", 0, 1, 500),)),
+            evolve(BUSY, faults=(PlannedFault(500, "store_away", 0, 1, 500),)),
         ),
         catching(
             "unanswered_batches_are_retried",
             "NoUnexpectedErrors: .* version conflict with itself",
-            evolve(BUSY, faults=(Fault(500, "store_loses_replies", 0, 1, 2000),)),
+            evolve(BUSY, faults=(PlannedFault(500, "store_loses_replies", 0, 1, 2000),)),
         ),
         catching("results_are_sent_before_save", "SeenIsStored", BUSY),
         catching(
@@ -323,7 +344,7 @@ def require_violation(name: str, expected: str, plan: Plan) -> None:
         catching(
             "reads_ignore_savepoints",
             "EntriesFollowState",
-            evolve(TRANSFERS, duration_ms=6000, faults=(Fault(500, "slow_store", 0, 100, 5000),)),
+            evolve(TRANSFERS, duration_ms=6000, faults=(PlannedFault(500, "slow_store", 0, 100, 5000),)),
         ),
         # -- sidecars
         catching("update_before_all_have_locked", "BarrierOrder: round", SIDECARS),
@@ -341,7 +362,7 @@ def require_violation(name: str, expected: str, plan: Plan) -> None:
         catching(
             "push_of_an_old_version",
             "TableMonotonic: dapr/",
-            evolve(SIDECARS, faults=(Fault(500, "start_sidecar"), Fault(1200, "reset_sidecar"))),
+            evolve(SIDECARS, faults=(PlannedFault(500, "start_sidecar"), PlannedFault(1200, "reset_sidecar"))),
         ),
         catching(
             "timeout_cuts_everyone",
@@ -349,7 +370,7 @@ def require_violation(name: str, expected: str, plan: Plan) -> None:
             evolve(
                 SIDECARS,
                 duration_ms=5000,
-                faults=(Fault(500, "freeze_sidecar", 0, 0, 4400), Fault(600, "start_sidecar")),
+                faults=(PlannedFault(500, "freeze_sidecar", 0, 0, 4400), PlannedFault(600, "start_sidecar")),
             ),
         ),
         catching(
@@ -358,7 +379,7 @@ def require_violation(name: str, expected: str, plan: Plan) -> None:
             evolve(
                 SIDECARS,
                 duration_ms=6000,
-                faults=(Fault(500, "freeze_sidecar", 0, 0, 5400), Fault(600, "start_sidecar")),
+                faults=(PlannedFault(500, "freeze_sidecar", 0, 0, 5400), PlannedFault(600, "start_sidecar")),
             ),
         ),
         # -- processes
@@ -377,7 +398,7 @@ def test_seeded_bug_is_found(bug: str, finding: str, plan: Plan) -> None:
 @pytest.mark.catches("journal_not_synced")
 def test_lost_entry_is_detected_without_the_check_of_messages(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(DurableBeforeSend, "observe", lambda *_: None)
-    plan = evolve(EMBEDDED, faults=tuple(Fault(1000 * number, "power_all", 0, 0, 100) for number in (1, 2)))
+    plan = evolve(EMBEDDED, faults=tuple(PlannedFault(1000 * number, "power_all", 0, 0, 100) for number in (1, 2)))
     test_seeded_bug_is_found("journal_not_synced", "DurableMembership", plan)
 
 

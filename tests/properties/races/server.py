@@ -24,7 +24,7 @@ from callboard.server.hosts import relay
 from callboard.server.proposer import ProposalLimits, Proposer
 from callboard.server.quorum_checks import QuorumChecks
 from callboard.server.state_machine import ReplicatedStateMachine
-from callboard.testing.cluster import ADMIN
+from callboard.testing.simulated_cluster import ADMIN
 from callboard.testing.virtual_time import advance, settle
 from callboard.transport import Code, StatusError, StreamCall
 from tests.support.races.group import NAMESPACES, TICK_MS, Group

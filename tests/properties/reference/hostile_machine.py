@@ -33,7 +33,7 @@ from callboard.server.console.view import ClusterView
 from callboard.server.dapr.generated import placement_pb2
 from callboard.server.replica import Replica
 from callboard.testing import ActorTestCluster
-from callboard.testing.cluster import ADMIN, REPLICA_PORT
+from callboard.testing.simulated_cluster import ADMIN, REPLICA_PORT
 from callboard.transport import Code, StatusError
 from harness.simulation.environment.logs import capture_logs
 from tests.support.cart import Cart

@@ -12,10 +12,11 @@ from callboard.consensus.interface import Engine
 from callboard.core.state.records import ReplicatedState
 from callboard.core.state.slot_records import HandoffSettings
 from callboard.server.replica import Replica
-from callboard.server.settings import HostServiceSettings, ServerSettings
+from callboard.server.settings import HostServiceSettings
 from callboard.server.state_machine import ReplicatedStateMachine
 from callboard.testing.cluster import STEADY
-from callboard.testing.shared_log import SharedLog, SimulatedEngine
+from callboard.testing.shared_log import SharedLog
+from callboard.testing.simulated_cluster import make_replica
 from callboard.testing.virtual_time import advance
 from callboard.transport import Channel
 from tests.support.leaks import at_end
@@ -46,16 +47,8 @@ class Group(Machine):
         self.replicas: dict[str, Replica] = {}
         self.channels: list[Channel] = []
         for name in self.names:
-            settings = ServerSettings(
-                replica_id=name,
-                listen_address=name,
-                healthz_port=None,
-                metrics_enabled=False,
-                host_service=self.host_service,
-                keepalive_time_ms=1_000_000,
-                engine=SimulatedEngine(make=self._engine),
-            )
-            self.replicas[name] = Replica(settings, self.system(name))
+            settings: dict[str, Any] = {"host_service": self.host_service, "keepalive_time_ms": 1_000_000}
+            self.replicas[name] = make_replica(name, self.system(name), partial(self._engine, name), (), **settings)
             # Only the script changes the leader, so held proposals must not make a replica step down.
             vars(self.replicas[name].fitness)["_publish"] = lambda _problems: None
             await self.replicas[name].start()
