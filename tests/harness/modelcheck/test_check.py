@@ -16,24 +16,15 @@ from harness.modelcheck.graph import build_state_graph
 from harness.modelcheck.manifest import load_suite
 from harness.modelcheck.tlc import Job, find_violated, run_once
 from harness.modelcheck.tools import TlaError, find_tools
+from tests.support.tla_check import CHECK, check, write_model
 
-CHECK = Path(__file__).parents[3] / "tla" / "check"
 MANUAL = CHECK.parents[1] / "harness" / "modelcheck" / "README.md"
-
-
-def check(directory: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
-    return subprocess.run([CHECK, *arguments], cwd=directory, capture_output=True, text=True, check=False)
 
 
 def explain(model: Path) -> str:
     """Run `--explain` on a model, and return its standard error."""
     command = [sys.executable, "-m", "harness.modelcheck", "--explain", str(model)]
     return subprocess.run(command, cwd=CHECK.parents[1], capture_output=True, text=True, check=False).stderr
-
-
-def write_model(path: Path, definitions: str, config: str) -> None:
-    path.with_suffix(".tla").write_text(f"---- MODULE {path.name} ----\nVARIABLE x\n{definitions}\n====\n")
-    path.with_suffix(".cfg").write_text(f"{config}\n")
 
 
 @pytest.mark.slow
@@ -396,8 +387,8 @@ def test_a_claim_whose_check_is_not_listed_is_not_valid(tmp_path: Path) -> None:
         ("Placement.cfg", "INVARIANT OneOwner", ""),
     )
     assert verdicts == ["error"] * 3
-    for check in ("INVARIANT LinearizableMembership", "PROPERTY Convergence", "INVARIANT OneOwner"):
-        assert f"lacks {check}." in output
+    for needed in ("INVARIANT LinearizableMembership", "PROPERTY Convergence", "INVARIANT OneOwner"):
+        assert f"lacks {needed}." in output
 
 
 @pytest.mark.slow

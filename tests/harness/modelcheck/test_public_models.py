@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.modelcheck.test_check import check, write_model
+from tests.support.tla_check import check, write_model
 
 pytestmark = pytest.mark.slow
 needs_bundled_tlc = pytest.mark.skipif("TLA2TOOLS_JAR" in os.environ, reason="describes the bundled TLC")
