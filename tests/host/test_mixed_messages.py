@@ -10,8 +10,8 @@ import pytest
 
 from callboard.host import CallError, Client, Router
 from harness.cluster.processes import Cluster, Process, wait_until
-from tests.host.test_upgrade import released, version
 from tests.support import pipelined_host
+from tests.support.earlier_release import released, version
 from tests.support.pipelined_host import Inbox, Outbox
 
 __all__ = ["released", "version"]

@@ -1,9 +1,10 @@
 """Run the Hypothesis state machines and random walks, and print a verdict on each guarantee.
 
-Before it comes what they exercised, or a shrunk counterexample.
+The verdict follows a summary of what they exercised, or a shrunk counterexample.
 The exit code is 1 if a property is violated. With --bug, it is 1 if the bug is not found.
 """
 
+import difflib
 import os
 import random
 import sys
@@ -20,11 +21,10 @@ from tests.properties.cluster.shrink import replay
 from tests.properties.reference.machines import find_machine, find_walk
 from tests.properties.search import MACHINES, NAMES, ON_ANY_STORE, STORES, Batch, Task, plan_batches, search
 from tests.properties.store_walks import STORE_WALKS
-from tests.properties.verdict import format_verdict
+from tests.properties.verdict import WIDTH, format_verdict
 from tests.seeded_bugs.claims import collect_claims
 
 BUG_SEARCH_MS = 300_000
-WIDTH = 80
 
 
 def _format_counts(name: str, counts: Counter[str]) -> str:
@@ -44,7 +44,8 @@ def format_situations(reached: Counter[str], examples: int) -> str:
 def _choose_machine(bug: str) -> str:
     """Return the machine or walk that is known to find the bug, and otherwise the cluster machine."""
     if bug not in BUGS:
-        examples = "".join(f"\n  {name}" for name, each in BUGS.items() if each.part == "cluster")
+        similar = difflib.get_close_matches(bug, BUGS) or [name for name in BUGS if BUGS[name].part == "cluster"]
+        examples = "".join(f"\n  {name}" for name in similar)
         raise click.BadParameter(f"{bug!r} is not in harness/seeded_bugs. Try:{examples}", param_hint="--bug")
     for name, machine in MACHINES.items():
         if machine is find_machine(BUGS[bug]):
@@ -78,7 +79,8 @@ def _report_failure(task: Task, batch: Batch, examples: int, cpu_s: float) -> No
     "--time",
     "time_ms",
     type=DurationMs(),
-    help="Keep searching for this long.  [default: up to a minute of CPU time for each search; 5m with --bug]",
+    help="Start batches of examples for this long, and at least one of each search.  "
+    "[default: up to a minute of CPU time for each search; 5m with --bug]",
 )
 @click.option("--bug", metavar="NAME", help="Inject this seeded bug.")
 @click.option(
@@ -100,7 +102,7 @@ def main(*, names: Sequence[str], time_ms: int | None, bug: str | None, db: str 
         raise click.BadParameter(text, param_hint="--db")
     totals = {name: Counter[str]() for name in names or (ON_ANY_STORE if db else NAMES)}
     reached, examples, cpu_s = Counter[str](), Counter[str](), defaultdict[str, float](float)
-    click.echo(f"Searching: {', '.join(totals)}")
+    click.echo(textwrap.fill(f"Searching: {', '.join(totals)}", WIDTH, break_on_hyphens=False))
     with closing(search(plan_batches(list(totals), seed, time_ms, cpu_s), jobs, bug, db)) as batches:
         for task, batch in batches:
             totals[task.name].update(batch.counts)
