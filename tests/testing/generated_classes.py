@@ -21,7 +21,7 @@ import pydantic
 from hypothesis import strategies as st
 
 from callboard.host.actor.base import Actor
-from callboard.host.actor.definition import method
+from callboard.host.actor.methods import method
 from callboard.host.actor.state import persistent
 
 

@@ -24,7 +24,7 @@ from callboard.host import (
     method,
     persistent,
 )
-from callboard.host.actor.definition import Method
+from callboard.host.actor.methods import Method
 from callboard.host.common.idempotency import KEY_ARGUMENT
 from callboard.host.serialization.canonical import make_canonical
 from callboard.host.serialization.type_hints import build_shape

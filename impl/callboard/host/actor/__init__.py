@@ -1,4 +1,4 @@
-"""The programming model: `Actor` and its context, method declarations, persistent state, and turns.
+"""The programming model: `Actor` and its context, method declarations, and persistent state.
 
 Code that schedules or routes calls belongs in `runtime` or `client`.
 """

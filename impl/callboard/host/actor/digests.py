@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from callboard.host.actor.definition import Method
+from callboard.host.actor.methods import Method
 from callboard.host.common.errors import KeyReusedError
 from callboard.host.common.idempotency import decode_parts
 from callboard.host.serialization.canonical import make_canonical

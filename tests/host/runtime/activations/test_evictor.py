@@ -13,7 +13,7 @@ import pytest
 
 from callboard.host import Actor, ActorKey, Commit, DeactivationReason, MemoryStore, OwnedKey, method, owned, persistent
 from callboard.host.runtime.activations import evictor
-from callboard.host.runtime.transactions.readers import SPARE_S
+from callboard.host.runtime.isolation.readers import SPARE_S
 from callboard.testing import ActorTestCluster
 from callboard.testing import cluster as cluster_module
 from callboard.util.memory import MemoryUsage, read_resource_limits

@@ -7,7 +7,7 @@ import time
 import pytest
 
 from callboard.host import ActorKey
-from callboard.host.actor.turn import Turn
+from callboard.host.execution.turn import Turn
 from callboard.host.runtime.load import watchdog
 from callboard.host.runtime.load.fair_queue import FairQueue
 from callboard.host.runtime.load.monitor import TurnMonitor

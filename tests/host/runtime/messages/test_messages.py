@@ -33,7 +33,7 @@ from callboard.host import (
     method,
     persistent,
 )
-from callboard.host.actor.definition import mark_as_message
+from callboard.host.actor.envelopes import mark_as_message
 from callboard.host.runtime.calls.dispatcher import PendingCall
 from callboard.host.stores.base import MessageId
 from callboard.host.stores.messages import decode_row

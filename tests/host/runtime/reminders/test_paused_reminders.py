@@ -6,7 +6,7 @@ from collections import Counter
 import pytest
 
 from callboard.host import Actor, MemoryStore, method
-from callboard.host.runtime.load.monitor import find_step
+from callboard.host.runtime.load.running_step import find_step
 from callboard.host.stores.base import Reminder
 from callboard.testing import ActorTestCluster
 from callboard.testing.virtual_time import compute

@@ -8,7 +8,7 @@ from typing import ClassVar
 import pytest
 
 from callboard.host import Actor, BusyError, method
-from callboard.host.runtime.load.monitor import find_step
+from callboard.host.runtime.load.running_step import find_step
 from callboard.testing import ActorTestCluster
 from callboard.testing.virtual_time import compute
 

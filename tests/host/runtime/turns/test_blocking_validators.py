@@ -11,7 +11,7 @@ import pytest
 
 from callboard.host import Actor, ActorFailedError, BadCallError, BusyError, MemoryStore, method, persistent
 from callboard.host.runtime.load.interrupts import is_in_actor_code
-from callboard.host.runtime.load.monitor import find_step
+from callboard.host.runtime.load.running_step import find_step
 from callboard.testing import ActorTestCluster
 from callboard.testing.virtual_time import compute
 from tests.support.replicas import make_host, run_replica

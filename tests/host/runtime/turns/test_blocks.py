@@ -24,7 +24,7 @@ from callboard.host import (
     persistent,
 )
 from callboard.host.runtime.load.interrupts import is_in_actor_code
-from callboard.host.runtime.load.monitor import find_step
+from callboard.host.runtime.load.running_step import find_step
 from callboard.host.runtime.turns import blocks
 from callboard.testing import ActorTestCluster
 from callboard.testing.virtual_time import compute

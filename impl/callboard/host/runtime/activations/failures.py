@@ -4,12 +4,12 @@ import asyncio
 from collections.abc import Callable
 from contextvars import ContextVar
 
-from callboard.host.actor.references import release_frames
-from callboard.host.actor.turn import Turn, get_current_turn
 from callboard.host.common.errors import ActorFailedError, NotOwnerError, OutcomeUnknownError
 from callboard.host.common.limits import Stats
 from callboard.host.common.logs import TurnWarnings
 from callboard.host.common.remote_errors import format_message, serialize_exception
+from callboard.host.execution.turn import Turn, get_current_turn
+from callboard.host.runtime.isolation.references import release_frames
 
 REPORT_THRESHOLD = 3
 """Consecutive failures after which a reminder or an owned key is reported to operators."""

@@ -18,6 +18,7 @@ from itertools import filterfalse
 from callboard.host.actor.base import ActorContext
 from callboard.host.actor.state import PersistentAttribute
 from callboard.host.runtime.activations.activation import Activation
+from callboard.host.runtime.isolation.isolation import Isolation
 from callboard.host.runtime.transactions.changes import Changes
 from callboard.host.runtime.transactions.committer import Committer
 from callboard.host.runtime.transactions.entry_cache import EntryCache
@@ -34,7 +35,7 @@ TRACKED_MAX = 5_000
 
 _PARTS = frozenset(
     {ActorKey, Latch, PersistentAttribute, RetainedFields, Transaction, Writers, Changes, Committer, Receipts}
-    | {PipelinedCommitter, EntryCache, SweepClock, asyncio.Lock, Context}
+    | {PipelinedCommitter, EntryCache, SweepClock, Isolation, asyncio.Lock, Context}
 )
 """The classes whose instances belong to one activation for as long as it lasts."""
 
@@ -72,7 +73,7 @@ class UntrackedParts:
         if (parts := self._parts.pop(activation, None)) is None:
             self._tracked.pop(activation, None)
             return
-        for each in filterfalse(gc.is_tracked, parts):  # a dictionary tracks itself when it gets an item
+        for each in filterfalse(gc.is_tracked, parts):  # tracking one twice would abort the process
             _track(each)
         if not self._parts:
             _in_use.pop(self, None)

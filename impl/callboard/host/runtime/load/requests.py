@@ -4,10 +4,10 @@ from typing import Protocol, runtime_checkable
 
 from attrs import frozen
 
-from callboard.host.actor.definition import Method
 from callboard.host.actor.digests import compute_digest
-from callboard.host.actor.turn import Turn
+from callboard.host.actor.methods import Method
 from callboard.host.common.invocation import Invocation
+from callboard.host.execution.turn import Turn
 from callboard.host.stores.base import ActorKey
 
 

@@ -10,8 +10,8 @@ from weakref import WeakKeyDictionary
 from attrs import define, field, frozen
 
 from callboard.core.hosts.leases import BLOCKED_MS
-from callboard.host.actor.turn import Turn
 from callboard.host.common.logs import get_logger
+from callboard.host.execution.turn import Turn
 from callboard.system import Clock, System, SystemClock
 from callboard.util.gc_pauses import measure_gc_ms, track_gc_pauses
 from callboard.util.log_throttle import RejectionThrottle

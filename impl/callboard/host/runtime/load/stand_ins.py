@@ -9,7 +9,7 @@ import asyncio
 from contextvars import Context
 from typing import Any, cast
 
-from callboard.host.actor.turn import Turn
+from callboard.host.execution.turn import Turn
 
 
 class _NoLoop:

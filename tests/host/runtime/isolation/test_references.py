@@ -11,7 +11,7 @@ import msgspec
 import pydantic
 import pytest
 
-from callboard.host.actor.references import SEARCHED_MAX, is_held, is_kept_by
+from callboard.host.runtime.isolation.references import SEARCHED_MAX, is_held, is_kept_by
 
 
 @dataclass

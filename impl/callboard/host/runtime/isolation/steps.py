@@ -13,9 +13,9 @@ from typing import Any, override
 
 from attrs import define
 
-from callboard.host.actor.scope import get_own_scope
-from callboard.host.actor.turn import StepWatch, Turn, get_current_turn
-from callboard.host.runtime.transactions.watches import TaskWatch
+from callboard.host.execution.scope import get_own_scope
+from callboard.host.execution.turn import StepWatch, Turn, get_current_turn
+from callboard.host.runtime.isolation.watches import TaskWatch
 
 type Work = Coroutine[Any, Any, Any]
 
@@ -79,16 +79,18 @@ def _create_task(previous: Any, owner: Any, wrap: Any, loop: Any, work: Any, **o
         loop.set_task_factory(installed)
 
 
-def _is_application_code(work: object) -> bool:
+def _is_application_code(work: Any) -> bool:
     """Return False for callboard's own tasks, such as a connection's, which serve other turns as well."""
-    frame = getattr(work, "cr_frame", None) if type(work) in (CoroutineType, WatchedCoroutine) else None
-    return frame is not None and not frame.f_globals.get("__name__", "").startswith("callboard.")
+    try:
+        return not work.cr_frame.f_globals.get("__name__", "").startswith("callboard.") and type(work) in _KNOWN
+    except AttributeError:  # it has finished, or is not written in Python
+        return False
 
 
 def _watch(work: object) -> Any:
     """Return the `TaskWatch` for a coroutine that the running code starts, unless it has one or needs none."""
     scope = get_own_scope()
-    return scope.watch_task(scope, work) if scope and isinstance(work, CoroutineType) else None
+    return scope.guard.watch_task(scope, work) if scope and isinstance(work, CoroutineType) else None
 
 
 class WatchedCoroutine(Coroutine[Any, Any, Any]):
@@ -121,12 +123,15 @@ class WatchedCoroutine(Coroutine[Any, Any, Any]):
         return getattr(self._work, name)
 
 
+_KNOWN = (CoroutineType, WatchedCoroutine)
+
+
 def _call_soon(call_soon: Callable[..., Any], callback: Any, *arguments: Any, **options: Any) -> Any:
-    if type(callback).__name__ == "TaskStepMethWrapper":  # a task is new, or has awaited `sleep(0)`
-        task = callback.__self__
-        if _is_application_code(work := task.get_coro()) and (watch := _watch(work)) is not None:
-            watch.task = task
-            callback = partial(_BareTask(task, watch, get_current_turn()).step, callback)
+    # asyncio passes a task's step if the task is new, or has awaited `sleep(0)`.
+    is_step = type(callback).__name__ == "TaskStepMethWrapper"
+    if is_step and _is_application_code(work := callback.__self__.get_coro()) and (watch := _watch(work)):
+        watch.task = callback.__self__
+        callback = partial(_BareTask(watch.task, watch, get_current_turn()).step, callback)
     return call_soon(callback, *arguments, **options)
 
 

@@ -1,0 +1,1 @@
+"""What the running code belongs to: its `Turn` and its `Scope`. The runtime sets both, and actors and clients ask."""

@@ -1,0 +1,42 @@
+"""Looks into suspended coroutines: whose code they run, and what their variables refer to."""
+
+import asyncio
+import gc
+from collections.abc import Iterator
+from inspect import CORO_CREATED, getcoroutinestate
+from types import AsyncGeneratorType, CoroutineType, FrameType
+from typing import Any
+
+
+def is_application_frame(frame: FrameType, actor: object) -> bool:
+    """Return whether a frame runs the application's own code, and not a library's."""
+    package, path = frame.f_globals.get("__name__", "").partition(".")[0], frame.f_code.co_filename
+    is_library = package in ("asyncio", "callboard") or "site-packages" in path or "dist-packages" in path
+    return not is_library or package == type(actor).__module__.partition(".")[0]
+
+
+def list_variables(work: Any) -> list[Any]:
+    """Return what a suspended coroutine refers to, with those that it awaits or has yet to start."""
+    frames = (frame for frame in walk_frames(work) if frame.f_generator is not None)
+    found = gc.get_referents(*(frame.f_generator for frame in frames))
+    waiting = [each for each in found if type(each) is CoroutineType and getcoroutinestate(each) == CORO_CREATED]
+    return found + [value for each in waiting for value in list_variables(each)]
+
+
+def is_waiting_for_thread(work: Any) -> bool:
+    """Return whether a coroutine is suspended in `asyncio.to_thread`, or is about to begin there."""
+    return any(frame.f_code is asyncio.to_thread.__code__ for frame in walk_frames(work))
+
+
+def walk_frames(awaited: Any) -> Iterator[FrameType]:
+    """Yield the frames of a suspended coroutine, and of those that it awaits."""
+    while awaited is not None:
+        if hasattr(awaited, "cr_frame"):  # a coroutine, or the proxy of one
+            frame, awaited = awaited.cr_frame, awaited.cr_await
+        elif isinstance(awaited, AsyncGeneratorType):
+            frame, awaited = awaited.ag_frame, awaited.ag_await
+        else:  # the result of `anext` has no attribute for its generator
+            generators = (each for each in gc.get_referents(awaited) if isinstance(each, AsyncGeneratorType))
+            frame, awaited = None, next(generators, None)
+        if frame is not None:
+            yield frame
