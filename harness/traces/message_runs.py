@@ -14,7 +14,7 @@ from typing import ClassVar, override
 import msgspec
 
 from callboard.host import Actor, CallError, Commit, method, persistent
-from callboard.host.actor.definition import FOLLOWS, MESSAGE_ID
+from callboard.host.actor.envelopes import FOLLOWS, MESSAGE_ID
 from callboard.host.actor.state import Persistent
 from callboard.host.common.idempotency import decode_parts
 from callboard.host.common.invocation import Invocation

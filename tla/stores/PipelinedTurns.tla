@@ -73,7 +73,7 @@ Begin(c) ==
      /\ answers' = answers \cup found
      /\ running' = IF found # {} THEN {} ELSE {[call |-> c, changes |-> FALSE, shows |-> StateOf(Seen(Entry))]}
 
-\* @code: impl/callboard/host/runtime/transactions/transaction.py::Transaction._make_way
+\* @code: impl/callboard/host/runtime/transactions/transaction.py::Transaction._start_next
 \* @check: tla/check PipelinedTurns
 \* @check: make properties ONLY=turns (tests/properties/store_walks.py)
 \* @actor: host

@@ -98,7 +98,7 @@ Apply(c) ==
 
 (* The host is overloaded, the method declines for now, or the host cannot   *)
 (* honor the key: it is of an older release, or cannot decode the receipt.   *)
-\* @code: impl/callboard/host/actor/definition.py::Method.decode_arguments
+\* @code: impl/callboard/host/actor/methods.py::Method.decode_arguments
 \* @check: tla/check Receipts
 \* @check: make properties ONLY=receipts (tests/properties/store_walks.py)
 \* @actor: host

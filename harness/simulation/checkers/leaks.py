@@ -11,10 +11,10 @@ from collections import deque
 from collections.abc import Iterator
 
 from callboard.host.actor.definition import ActorType
-from callboard.host.actor.turn import Turn
 from callboard.host.client.stream import CallStream
 from callboard.host.common.results import Sink
 from callboard.host.common.stats import TypeStats
+from callboard.host.execution.turn import Turn
 from callboard.host.runtime.activations.activation import Activation
 from callboard.host.runtime.reminders.delivery import ReminderDelivery
 from callboard.host.serving.stream import ServerCallStream

@@ -17,7 +17,7 @@ from typing import Any
 
 from attrs import define, field
 
-from callboard.host.actor.turn import Turn, get_current_turn
+from callboard.host.execution.turn import Turn, get_current_turn
 from callboard.testing.virtual_time import Process, VirtualLoop, current_process
 
 PAUSED_PERCENT = 20

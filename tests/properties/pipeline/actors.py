@@ -13,7 +13,7 @@ from random import Random
 from typing import ClassVar
 
 from callboard.host import Actor, entries, method, persistent
-from callboard.host.actor.scope import get_own_scope
+from callboard.host.execution.scope import get_own_scope
 
 KEYS = 12
 STEPS = ["get", "get", "get", "put", "put", "delete", "scan", "send", "remind", "cancel", "sleep"]

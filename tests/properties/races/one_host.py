@@ -5,10 +5,10 @@ from collections.abc import Iterator
 from typing import Any, ClassVar, cast
 
 from callboard.host import Actor, CallError, StateStore
-from callboard.host.actor.turn import Turn
 from callboard.host.common.errors import BusyError
 from callboard.host.common.limits import REPLY_MS, RuntimeLimits, compute_reply_margin_ms
 from callboard.host.common.tickets import WAIT_SHARE
+from callboard.host.execution.turn import Turn
 from callboard.testing.virtual_time import advance
 from tests.support.races.held import Event, HeldStore
 from tests.support.races.machine import Machine

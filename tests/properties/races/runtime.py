@@ -9,7 +9,6 @@ from typing import Any
 import msgspec
 
 from callboard.host import Actor, ActorKey, CallError, DeactivationReason, method, persistent
-from callboard.host.actor.turn import get_current_turn
 from callboard.host.common.errors import (
     ActivationFailedError,
     BrokenActivationError,
@@ -18,6 +17,7 @@ from callboard.host.common.errors import (
     StoreUnavailableError,
 )
 from callboard.host.common.limits import RuntimeLimits
+from callboard.host.execution.turn import get_current_turn
 from callboard.host.runtime.turns.executor import CLOSE_GRACE_MS
 from callboard.host.serialization.declaration import MARK
 from callboard.testing.virtual_time import advance, settle

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from callboard.host import ActorKey, Reminder, ReminderQuery, StoreUnavailableError
-from callboard.host.actor.definition import PLACES_MAX
+from callboard.host.actor.envelopes import WINDOW_MAX
 from callboard.host.runtime.messages.delivery import MessageDelivery
 from callboard.host.runtime.messages.pairs import Pair
 from callboard.host.stores.messages import decode_row
@@ -27,7 +27,7 @@ class StalledStore(DistantStore):
         return row, is_recorded
 
     async def list_reminders(self, query: ReminderQuery) -> tuple[Reminder, ...]:
-        if self.is_stalled and query.limit < PLACES_MAX:
+        if self.is_stalled and query.limit < WINDOW_MAX:
             await self.may_list.wait()
         return await super().list_reminders(query)
 

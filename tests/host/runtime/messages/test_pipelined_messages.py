@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from callboard.host import Commit, Reminder, SaveFailedError
-from callboard.host.actor.definition import NOT_YET, PLACES_MAX, mark_as_message
+from callboard.host.actor.envelopes import NOT_YET, WINDOW_MAX, mark_as_message
 from callboard.host.stores.base import MessageId
 from callboard.host.stores.messages import decode_row
 from callboard.testing import ActorTestCluster
@@ -58,14 +58,14 @@ def get_name(row: Reminder) -> str:
 async def test_messages_of_one_pair_share_commits_in_order(cluster: ActorTestCluster, store: DistantStore) -> None:
     await cluster.client.actor(Cart, "a").send(names := make_names("a", 300))
     assert await read_after(cluster, 4000) == Event.runs == names
-    assert PLACES_MAX // 2 < max(len(each.delivered) for each in store.commits) <= PLACES_MAX
+    assert WINDOW_MAX // 2 < max(len(each.delivered) for each in store.commits) <= WINDOW_MAX
 
 
 async def test_messages_of_many_pairs_share_commits(cluster: ActorTestCluster, store: DistantStore) -> None:
     names = make_names("cart", 200)
     await asyncio.gather(*(cluster.client.actor(Cart, name).send([name]) for name in names))
     assert sorted(await read_after(cluster, 3000)) == sorted(names)
-    assert max(len(each.delivered) for each in store.commits) <= PLACES_MAX
+    assert max(len(each.delivered) for each in store.commits) <= WINDOW_MAX
 
 
 async def test_a_failing_follower_holds_back_the_rest(cluster: ActorTestCluster) -> None:

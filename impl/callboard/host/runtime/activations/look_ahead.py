@@ -13,7 +13,7 @@ from functools import partial
 
 from attrs import define, field
 
-from callboard.host.actor.turn import Turn
+from callboard.host.execution.turn import Turn
 from callboard.util.futures import Latch
 
 type Read = Callable[[], Awaitable[object]]

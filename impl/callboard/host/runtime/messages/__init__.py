@@ -8,6 +8,6 @@ So delivery is organized by receiver. A sender and a receiver are a *pair*, whos
 host's pairs with the same receiver form a *line*, in which they take turns, and share what they learn about crashes.
 The receiver's host has one rule too: it sends back a message that waits too long behind another (`load/shedding.py`).
 
-`pairs` decides when a pair may make an attempt, `delivery` makes it, and `findings` tells operators about pairs that
+`pairs` decides when a pair may make an attempt, `delivery` makes it, and `stuck` tells operators about pairs that
 fail or fall behind. Messages are stored as reminder rows, so `reminders/scanner.py` finds those of earlier owners.
 """

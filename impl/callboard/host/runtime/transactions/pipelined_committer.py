@@ -13,9 +13,9 @@ from typing import ClassVar, cast, override
 
 from attrs import define, evolve, field
 
-from callboard.host.actor.scope import Scope
-from callboard.host.actor.turn import get_current_turn
 from callboard.host.common.errors import MissingMessageError, StoreError
+from callboard.host.execution.scope import Scope
+from callboard.host.execution.turn import get_current_turn
 from callboard.host.runtime.transactions.committer import Committer
 from callboard.host.runtime.transactions.entry_cache import EntryCache
 from callboard.host.runtime.transactions.savepoints import Savepoint

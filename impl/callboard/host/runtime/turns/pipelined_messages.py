@@ -7,9 +7,9 @@ A follower names its predecessor, and runs only if the latest savepoint ends wit
 
 import msgspec
 
-from callboard.host.actor.definition import NOT_YET, PLACES_MAX, PLACES_MIN
-from callboard.host.actor.turn import Phase, Turn
+from callboard.host.actor.envelopes import NOT_YET, WINDOW_MAX, WINDOW_MIN
 from callboard.host.common.errors import ActorFailedError, MissingMessageError
+from callboard.host.execution.turn import Phase, Turn
 from callboard.host.runtime.activations.activation import Activation
 from callboard.host.runtime.transactions.pipelined_committer import PipelinedCommitter
 from callboard.host.stores.base import MessageId
@@ -42,11 +42,11 @@ def is_next(activation: Activation, turn: Turn) -> bool:
     return False
 
 
-def offer_places(activation: Activation, turn: Turn) -> bytes:
+def offer_window(activation: Activation, turn: Turn) -> bytes:
     """Return the result of a message that has run: how many more its sender's host may have in flight."""
     # The offers end when half of the room is taken, because all hosts may use theirs at the same time.
-    places = 0 if turn.is_retry else (activation.messages_max - 2 * activation.waiting_messages) // 4
-    return msgspec.msgpack.encode(min(max(places, PLACES_MIN), PLACES_MAX))
+    window = 0 if turn.is_retry else (activation.messages_max - 2 * activation.waiting_messages) // 4
+    return msgspec.msgpack.encode(min(max(window, WINDOW_MIN), WINDOW_MAX))
 
 
 def excuse(activation: Activation, turn: Turn, failed: ActorFailedError) -> ActorFailedError | None:
