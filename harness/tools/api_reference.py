@@ -60,8 +60,7 @@ def _format_default(default: Any) -> str:
 
 def _format_signature(name: str, function: Callable[..., Any]) -> str:
     # The constructors that attrs generates hide their factories.
-    is_attrs = inspect.isclass(function) and attrs.has(function)
-    defaults = {each.alias: each.default for each in attrs.fields(function)} if is_attrs else {}  # type: ignore[arg-type]
+    defaults = {each.alias: each.default for each in getattr(function, "__attrs_attrs__", ())}
     parameters = [
         each
         if each.default is each.empty
