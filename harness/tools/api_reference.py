@@ -10,8 +10,6 @@ from itertools import pairwise
 from pkgutil import resolve_name
 from typing import Any, is_typeddict
 
-import attrs
-
 from harness.tools.public_api import (
     MADE_BY_CALLBOARD,
     OUTLINE,
