@@ -3,7 +3,7 @@
 import asyncio
 import gc
 from collections.abc import Iterator
-from inspect import CORO_CREATED, getcoroutinestate
+from inspect import AGEN_CREATED, CORO_CREATED, getasyncgenstate, getcoroutinestate
 from types import AsyncGeneratorType, CoroutineType, FrameType
 from typing import Any
 
@@ -19,8 +19,20 @@ def list_variables(work: Any) -> list[Any]:
     """Return what a suspended coroutine refers to, with those that it awaits or has yet to start."""
     frames = (frame for frame in walk_frames(work) if frame.f_generator is not None)
     found = gc.get_referents(*(frame.f_generator for frame in frames))
-    waiting = [each for each in found if type(each) is CoroutineType and getcoroutinestate(each) == CORO_CREATED]
-    return found + [value for each in waiting for value in list_variables(each)]
+    return found + [value for each in found if _is_yet_to_start(each) for value in list_variables(each)]
+
+
+def _is_yet_to_start(work: Any) -> bool:
+    if type(work) is CoroutineType:
+        return getcoroutinestate(work) == CORO_CREATED
+    return (generator := find_generator(work)) is not None and getasyncgenstate(generator) == AGEN_CREATED
+
+
+def find_generator(work: Any) -> AsyncGeneratorType[Any, Any] | None:
+    """Return an asynchronous generator, given itself or a result of `anext`, which has no attribute for it."""
+    while type(work).__name__ in ("anext_awaitable", "async_generator_asend", "async_generator_athrow"):
+        work = gc.get_referents(work)[0]
+    return work if type(work) is AsyncGeneratorType else None
 
 
 def is_waiting_for_thread(work: Any) -> bool:
@@ -35,8 +47,7 @@ def walk_frames(awaited: Any) -> Iterator[FrameType]:
             frame, awaited = awaited.cr_frame, awaited.cr_await
         elif isinstance(awaited, AsyncGeneratorType):
             frame, awaited = awaited.ag_frame, awaited.ag_await
-        else:  # the result of `anext` has no attribute for its generator
-            generators = (each for each in gc.get_referents(awaited) if isinstance(each, AsyncGeneratorType))
-            frame, awaited = None, next(generators, None)
+        else:
+            frame, awaited = None, find_generator(awaited)
         if frame is not None:
             yield frame

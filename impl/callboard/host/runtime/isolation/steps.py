@@ -6,15 +6,16 @@ the factory, and shows itself only by passing its first step to `loop.call_soon`
 """
 
 import asyncio
-from collections.abc import Callable, Coroutine, Generator
+from collections.abc import Callable, Coroutine
 from functools import partial
-from types import CoroutineType
+from types import CoroutineType, FrameType
 from typing import Any, override
 
 from attrs import define
 
 from callboard.host.execution.scope import get_own_scope
 from callboard.host.execution.turn import StepWatch, Turn, get_current_turn
+from callboard.host.runtime.isolation.frames import find_generator, walk_frames
 from callboard.host.runtime.isolation.watches import TaskWatch
 
 type Work = Coroutine[Any, Any, Any]
@@ -72,7 +73,7 @@ def _create_task(previous: Any, owner: Any, wrap: Any, loop: Any, work: Any, **o
         if _is_application_code(work):
             if (watch := _watch(work)) is not None:
                 work = WatchedCoroutine(work, watch)
-            if wrap is not None:
+            if wrap is not None and isinstance(getattr(work, "cr_frame", None), FrameType):  # `anext` has none
                 work = wrap(owner, work)
         return loop.create_task(work, **options)
     finally:
@@ -81,16 +82,16 @@ def _create_task(previous: Any, owner: Any, wrap: Any, loop: Any, work: Any, **o
 
 def _is_application_code(work: Any) -> bool:
     """Return False for callboard's own tasks, such as a connection's, which serve other turns as well."""
-    try:
-        return not work.cr_frame.f_globals.get("__name__", "").startswith("callboard.") and type(work) in _KNOWN
-    except AttributeError:  # it has finished, or is not written in Python
+    if type(work) not in _KNOWN and find_generator(work) is None:
         return False
+    frame = next(walk_frames(work), None)  # there is none if it has finished
+    return frame is not None and not frame.f_globals.get("__name__", "").startswith("callboard.")
 
 
 def _watch(work: object) -> Any:
     """Return the `TaskWatch` for a coroutine that the running code starts, unless it has one or needs none."""
     scope = get_own_scope()
-    return scope.guard.watch_task(scope, work) if scope and isinstance(work, CoroutineType) else None
+    return scope.guard.watch_task(scope, work) if scope and not isinstance(work, WatchedCoroutine) else None
 
 
 class WatchedCoroutine(Coroutine[Any, Any, Any]):
@@ -116,8 +117,11 @@ class WatchedCoroutine(Coroutine[Any, Any, Any]):
         self._work.close()
 
     @override
-    def __await__(self) -> Generator[Any, None, Any]:
-        raise TypeError("only its task can run this coroutine")
+    def __await__(self) -> Any:  # the task factory of a tracing library awaits it in a coroutine of its own
+        return self
+
+    def __next__(self) -> Any:
+        return self.send(None)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._work, name)
