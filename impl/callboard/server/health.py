@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 
+from attrs import define, field
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
@@ -60,35 +61,22 @@ def list_certificate_problems(settings: ServerSettings, clock: Clock) -> list[st
     return [f"the certificate {each.file} for {each.use} {problem}" for each in states for problem in each.problems]
 
 
+@define(eq=False, repr=False, slots=False)
 class HealthReporter:
     """Builds the health report. `failure` returns why the process cannot continue, or None."""
 
-    def __init__(
-        self,
-        settings: ServerSettings,
-        engine: Engine,
-        clock: Clock,
-        *,
-        upgrade: Upgrade,
-        failing: FailingWork,
-        contact: LeaderContact,
-        rejected: RejectedCallers,
-        fitness: FitnessMonitor,
-        degradation: DegradationMonitor,
-        failure: Callable[[], str | None],
-    ) -> None:
-        self._settings = settings
-        self._engine = engine
-        self._clock = clock
-        self._upgrade = upgrade
-        self._failing = failing
-        self._contact = contact
-        self._rejected = rejected
-        self.fitness = fitness
-        self._degradation = degradation
-        self.failure = failure
-        self.files: list[Path] = []
-        """The engine's files on the real file system, once it has started."""
+    _settings: ServerSettings
+    _engine: Engine
+    _clock: Clock
+    _upgrade: Upgrade = field(kw_only=True)
+    _failing: FailingWork = field(kw_only=True)
+    _contact: LeaderContact = field(kw_only=True)
+    _rejected: RejectedCallers = field(kw_only=True)
+    fitness: FitnessMonitor = field(kw_only=True)
+    _degradation: DegradationMonitor = field(kw_only=True)
+    failure: Callable[[], str | None] = field(kw_only=True)
+    files: list[Path] = field(init=False, factory=list)
+    """The engine's files on the real file system, once it has started."""
 
     def track_files(self) -> None:
         """Remember the engine's files that exist now, so that their deletion can be detected."""

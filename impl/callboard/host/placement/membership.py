@@ -8,6 +8,8 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 
+from attrs import define, field
+
 from callboard.core.hosts.connection import ConnectionEffect, ConnectionEvent
 from callboard.core.hosts.host import HostPhase, HostProtocol
 from callboard.core.hosts.host_events import Stopped
@@ -28,6 +30,7 @@ from callboard.util.changes import ChangeNotifier
 log = get_logger(__name__)
 
 
+@define(eq=False, repr=False, slots=False, kw_only=True)
 class Membership:
     """Keeps a host in its namespace. It is the client's `TableSource` and the runtime's `Placement`.
 
@@ -38,42 +41,28 @@ class Membership:
         on_loop_end: Awaited if the event loop shuts down before the host has stopped.
     """
 
-    def __init__(
-        self,
-        *,
-        namespace: str,
-        policy: Policy,
-        cluster: Sequence[str],
-        store: StateStore,
-        certificates: CertificateReloader | None,
-        system: System,
-        watch: TableWatch,
-        apply_effect: Callable[[ConnectionEffect], None],
-        load: Callable[[], host_pb2.Load],
-        on_loop_end: Callable[[], Awaitable[None]],
-    ) -> None:
-        self._namespace = namespace
-        self._policy = policy
-        self._cluster = cluster
-        self._store = store
-        self._certificates = certificates
-        self._system = system
-        self._watch = watch
-        self._apply_effect = apply_effect
-        self._load = load
-        self._on_loop_end = on_loop_end
-        self.slot_bits = 0
-        self.is_debugged = False
-        self._is_expected = False
-        self._runner: HostRunner | None = None
-        self._rejoin_task: asyncio.Task[None] | None = None
-        self.failure: Stopped | None = None
-        self._over: Stopped | None = None
-        """Why this host stopped permanently."""
-        self._ended = asyncio.Event()
-        self._awaited = 0
-        """How many tasks await `stopped`."""
-        self._changes = ChangeNotifier()
+    _namespace: str
+    _policy: Policy
+    _cluster: Sequence[str]
+    _store: StateStore
+    _certificates: CertificateReloader | None
+    _system: System
+    _watch: TableWatch
+    _apply_effect: Callable[[ConnectionEffect], None]
+    _load: Callable[[], host_pb2.Load]
+    _on_loop_end: Callable[[], Awaitable[None]]
+    slot_bits: int = field(init=False, default=0)
+    is_debugged: bool = field(init=False, default=False)
+    _is_expected: bool = field(init=False, default=False)
+    _runner: HostRunner | None = field(init=False, default=None)
+    _rejoin_task: asyncio.Task[None] | None = field(init=False, default=None)
+    failure: Stopped | None = field(init=False, default=None)
+    _over: Stopped | None = field(init=False, default=None)
+    """Why this host stopped permanently."""
+    _ended: asyncio.Event = field(init=False, factory=asyncio.Event)
+    _awaited: int = field(init=False, default=0)
+    """How many tasks await `stopped`."""
+    _changes: ChangeNotifier = field(init=False, factory=ChangeNotifier)
 
     @contextmanager
     def expect_join(self) -> Iterator[None]:

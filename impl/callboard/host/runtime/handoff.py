@@ -16,6 +16,8 @@ lose what they save, and the ids of retained idle actors would fill the renewals
 import asyncio
 from collections.abc import Iterable, Iterator
 
+from attrs import define, field
+
 from callboard.core.hosts.balancer import iter_owned
 from callboard.core.hosts.host_events import (
     CancelTurns,
@@ -53,40 +55,28 @@ CANCEL_RETRY_MS = 60_000
 """Retry interval for cancelling a turn that ignores cancellation."""
 
 
+@define(eq=False, repr=False, slots=False, kw_only=True)
 class Handoff:
     """Drains the slots that this host loses, and reports the progress to the placement protocol."""
 
-    def __init__(
-        self,
-        *,
-        clock: Clock,
-        limits: RuntimeLimits,
-        stats: Stats,
-        placement: Placement,
-        table: ActivationTable,
-        executor: TurnExecutor,
-        early: EarlyCalls,
-        sweeper: Sweeper,
-        scanner: ReminderScanner,
-    ) -> None:
-        self._clock = clock
-        self._limits = limits
-        self._stats = stats
-        self._placement = placement
-        self._table = table
-        self._executor = executor
-        self._early = early
-        self._scanner = scanner
-        self._sweeper = sweeper
-        self._draining: set[HeldGrant] = set()
-        self._unswept: set[HeldGrant] = set()
-        """Draining grants with idle actors whose deactivation has not begun."""
-        self._cleaning_up: set[Activation] = set()
-        """Owned keys whose functions were cancelled. `RuntimeLimits.owned_cancel_ms` bounds their cleanup."""
-        self._is_paused = False
-        self._unreported: set[HeldGrant] = set()
-        self._retained: dict[HeldGrant, asyncio.TimerHandle] = {}
-        """Released grants whose actors are still running their last turn, each with its cancellation timer."""
+    _clock: Clock
+    _limits: RuntimeLimits
+    _stats: Stats
+    _placement: Placement
+    _table: ActivationTable
+    _executor: TurnExecutor
+    _early: EarlyCalls
+    _sweeper: Sweeper
+    _scanner: ReminderScanner
+    _draining: set[HeldGrant] = field(init=False, factory=set)
+    _unswept: set[HeldGrant] = field(init=False, factory=set)
+    """Draining grants with idle actors whose deactivation has not begun."""
+    _cleaning_up: set[Activation] = field(init=False, factory=set)
+    """Owned keys whose functions were cancelled. `RuntimeLimits.owned_cancel_ms` bounds their cleanup."""
+    _is_paused: bool = field(init=False, default=False)
+    _unreported: set[HeldGrant] = field(init=False, factory=set)
+    _retained: dict[HeldGrant, asyncio.TimerHandle] = field(init=False, factory=dict)
+    """Released grants whose actors are still running their last turn, each with its cancellation timer."""
 
     def handle_grant(self, effect: Granted) -> None:
         """Start serving newly granted slots."""

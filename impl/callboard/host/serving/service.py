@@ -15,6 +15,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 
+from attrs import define, field
 from google.protobuf.message import DecodeError
 
 from callboard.core.state.table_view import HostEntry
@@ -121,37 +122,25 @@ class _CallHandler:
         return dispatcher.submit(call, served, now_ms)
 
 
+@define(eq=False, repr=False, slots=False, kw_only=True)
 class ActorService:
     """Authorizes callers, passes their calls to the dispatcher, and redirects calls to actors that have moved."""
 
-    def __init__(
-        self,
-        *,
-        namespace: str,
-        endpoint: Endpoint,
-        settings: HostSettings,
-        certificates: CertificateReloader | None,
-        system: System,
-        membership: Membership,
-        dispatcher: Dispatcher,
-        invoker: Invoker,
-        health: Health,
-    ) -> None:
-        self._namespace = namespace
-        self._endpoint = endpoint
-        self._settings = settings
-        self._certificates = certificates
-        self._system = system
-        self._membership = membership
-        self._dispatcher = dispatcher
-        self._invoker = invoker
-        self._health = health
-        self._server: Server | None = None
-        self._last_call_ms = 0
-        self._callers: dict[ServerCallStream, str] = {}
-        """The open streams, each with the cluster id of its caller."""
-        self._caller_left = ChangeNotifier()
-        self._is_stopping = False
+    _namespace: str
+    _endpoint: Endpoint
+    _settings: HostSettings
+    _certificates: CertificateReloader | None
+    _system: System
+    _membership: Membership
+    _dispatcher: Dispatcher
+    _invoker: Invoker
+    _health: Health
+    _server: Server | None = field(init=False, default=None)
+    _last_call_ms: int = field(init=False, default=0)
+    _callers: dict[ServerCallStream, str] = field(init=False, factory=dict)
+    """The open streams, each with the cluster id of its caller."""
+    _caller_left: ChangeNotifier = field(init=False, factory=ChangeNotifier)
+    _is_stopping: bool = field(init=False, default=False)
 
     @property
     def is_listening(self) -> bool:

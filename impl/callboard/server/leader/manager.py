@@ -3,6 +3,8 @@
 import asyncio
 from collections.abc import Callable
 
+from attrs import define, field
+
 from callboard.consensus.interface import Engine, Leadership, ProposalError
 from callboard.core.fitness import CommitTimer
 from callboard.server.dapr.runner import SidecarRunner
@@ -29,39 +31,27 @@ def format_not_leader(replica_id: str) -> str:
     return f"node id={replica_id} is not a leader. Only the leader can serve requests"
 
 
+@define(eq=False, repr=False, slots=False)
 class EpochManager:
     """Owns the current `LeaderEpoch`. Calls `on_halt` with the reason if an epoch cannot be started."""
 
-    def __init__(
-        self,
-        settings: ServerSettings,
-        engine: Engine,
-        state_machine: ReplicatedStateMachine,
-        group: GroupView,
-        *,
-        metrics: Metrics,
-        system: System,
-        certificates: CertificateReloader | None,
-        failing: FailingWork,
-        on_halt: Callable[[str], None],
-    ) -> None:
-        self._settings = settings
-        self._engine = engine
-        self._state_machine = state_machine
-        self._group = group
-        self._metrics = metrics
-        self._system = system
-        self._certificates = certificates
-        self._failing = failing
-        self._on_halt = on_halt
-        self.current: LeaderEpoch | None = None
-        self.commits = CommitTimer()
-        self.stopped = False
-        """Whether the server is shutting down: no epoch starts, and services reject new streams."""
-        self._starting_epoch: asyncio.Task[None] | None = None
-        self._term_of_epoch = -1
-        self.changes = ChangeNotifier()
-        """Notified when the route to the leader may have changed: its identity, its address or its epoch."""
+    _settings: ServerSettings
+    _engine: Engine
+    _state_machine: ReplicatedStateMachine
+    _group: GroupView
+    _metrics: Metrics = field(kw_only=True)
+    _system: System = field(kw_only=True)
+    _certificates: CertificateReloader | None = field(kw_only=True)
+    _failing: FailingWork = field(kw_only=True)
+    _on_halt: Callable[[str], None] = field(kw_only=True)
+    current: LeaderEpoch | None = field(init=False, default=None)
+    commits: CommitTimer = field(init=False, factory=CommitTimer)
+    stopped: bool = field(init=False, default=False)
+    """Whether the server is shutting down: no epoch starts, and services reject new streams."""
+    _starting_epoch: asyncio.Task[None] | None = field(init=False, default=None)
+    _term_of_epoch: int = field(init=False, default=-1)
+    changes: ChangeNotifier = field(init=False, factory=ChangeNotifier)
+    """Notified when the route to the leader may have changed: its identity, its address or its epoch."""
 
     def leads(self) -> bool:
         """Whether this replica serves hosts as leader."""
