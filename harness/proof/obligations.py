@@ -79,11 +79,11 @@ class Obligation:
     def __str__(self) -> str:
         return f"{self.goal} after {self.step}" if self.step else f"{self.goal} from the lemmas"
 
-    def solve(self, effort: int = EFFORT) -> str:
+    def solve(self) -> str:
         """Return PROVED if the premises imply the goal, REFUTED if z3 finds a counterexample, or else UNKNOWN."""
         for seed in range(SEEDS):
             solver = z3.Solver()
-            solver.set(rlimit=effort, random_seed=seed)
+            solver.set(rlimit=EFFORT, random_seed=seed)
             solver.add(to_term(self.premises), to_term(negate(False if self.formula is None else self.formula)))
             found = solver.check()
             if found != z3.unknown or "incomplete" not in solver.reason_unknown():
