@@ -25,9 +25,9 @@ from callboard.host import (
     OwnedKey,
     StoreOwnership,
     StoreUnavailableError,
-    driver,
     owned,
 )
+from callboard.host.placement import driver
 from callboard.host.runtime.handoff import Handoff
 from callboard.host.stores.identity import StoreIdentity
 from callboard.protos import convert
