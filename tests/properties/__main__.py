@@ -1,7 +1,8 @@
 """Run the Hypothesis state machines and random walks, and print a verdict on each guarantee.
 
 The verdict follows a summary of what they exercised, or a shrunk counterexample.
-The exit code is 1 if a property is violated. With --bug, it is 1 if the bug is not found.
+The exit code is 1 if a property is violated, or if a search has never reached what it is about.
+With --bug, it is 1 if the bug is not found.
 """
 
 import difflib
@@ -21,7 +22,7 @@ from tests.properties.cluster.shrink import replay
 from tests.properties.reference.machines import find_machine, find_walk
 from tests.properties.search import MACHINES, NAMES, ON_ANY_STORE, STORES, Batch, Task, plan_batches, search
 from tests.properties.store_walks import STORE_WALKS
-from tests.properties.verdict import WIDTH, format_verdict
+from tests.properties.verdict import WIDTH, find_unexercised, format_verdict
 from tests.seeded_bugs.claims import collect_claims
 
 BUG_SEARCH_MS = 300_000
@@ -119,9 +120,13 @@ def main(*, names: Sequence[str], time_ms: int | None, bug: str | None, db: str 
         click.echo(_format_counts(name, counts))
     if reached:
         click.echo(f"\n{format_situations(reached, examples['cluster'])}")
-    click.echo(f"\n{format_verdict(examples)}")
+    unexercised = find_unexercised(totals)
+    click.echo(f"\n{format_verdict({name: count for name, count in examples.items() if name not in unexercised})}")
     if bug:
         raise click.ClickException(f"{bug} was not found. Search longer, or try: python -m tests.seeded_bugs {bug}")
+    if unexercised:
+        missing = "; ".join(f"{name} has counted no {what}" for name, what in unexercised.items())
+        raise click.ClickException(f"these searches have checked too little for a verdict: {missing}")
 
 
 if __name__ == "__main__":

@@ -66,6 +66,8 @@ def test_two_bugs_can_edit_one_method(monkeypatch: pytest.MonkeyPatch) -> None:
         (Edit("was_stalled", None, "return renamed"), "not defined: renamed"),
         (Edit("was_stalled", None, "renamed = 0"), "never read: renamed"),
         (Edit("was_stalled", None, "return ("), "never closed"),
+        (Edit("was_stalled", ">=", ">="), "change no code"),
+        (Edit("ActorTestCluster.__init__", "seed: int = 0", "seed: int = 1"), "has no effect"),
         (Edit("SentRenewals.renamed", None, "return"), "no such function"),
         (Edit("router:was_stalled", None, "return"), "no such function"),
         (Edit("SentRenewals.begin", None, "super().begin()"), "cannot add"),

@@ -21,7 +21,17 @@ from tests.properties.reference.faulty_link import FaultyLink
 from tests.properties.reference.ledger import SLOT_BITS, choose_id
 from tests.properties.traffic.audit import KEYED, Audit, read_time_ms
 from tests.properties.traffic.journal import build_journal
-from tests.properties.traffic.plans import HOUR_MS, MINUTE_MS, Event, Kind, Plan, Request, Wave, remove_request
+from tests.properties.traffic.plans import (
+    HOUR_MS,
+    LONGEST_DELAY_MS,
+    MINUTE_MS,
+    Event,
+    Kind,
+    Plan,
+    Request,
+    Wave,
+    remove_request,
+)
 
 JOURNALS = 4
 REPEAT_TIMEOUT_MS = 30_000
@@ -95,16 +105,17 @@ class Run:
 
     async def finish(self) -> None:
         """End the faults, and check that the messages arrive, that each journal serves, and that receipts expire."""
-        audit, end_ms = self.audit, read_time_ms() + DELIVERY_MS
+        audit = self.audit
+        end_ms = read_time_ms() + DELIVERY_MS + 2 * LONGEST_DELAY_MS  # a delayed message can send another
         self.commit_faults, self.link.other_faults = ("none",), []
         for key in self.keys:  # this also settles a commit whose outcome is unknown
             try:
                 await self.cluster.client.actor(self.journal, key.actor_id, timeout_ms=MINUTE_MS).read()
             except CallError as error:
-                if not any(audit.queues.values()):  # otherwise messages may still fill its mailbox
+                if not audit.list_waiting():  # otherwise messages may still fill its mailbox
                     audit.report("EventuallyServed", f"after the last call and fault, a read fails with {error!r}")
         wait_ms = 100
-        while any(audit.queues.values()) and read_time_ms() < end_ms:
+        while audit.list_waiting() and read_time_ms() < end_ms:
             await self.cluster.advance(wait_ms := 2 * wait_ms)
         audit.check_end()
         if self.plan.awaits_expiry:

@@ -20,6 +20,12 @@ RUN_OBSERVER = ContextVar[RunObserver | None]("run_observer", default=None)
 """Observes the hosts that are created in this context. A test sets it, because no caller sees a reminder fail."""
 
 
+def report_handler_return(actor_type: str, method: str) -> None:
+    """Tell the observer that a timer or reminder has worked. Its turn can also end without running the actor's code."""
+    if (observer := RUN_OBSERVER.get()) is not None:
+        observer(actor_type, method, None)
+
+
 class TurnFailures:
     """Handles exceptions from an actor's constructor, hooks and methods."""
 
