@@ -65,6 +65,9 @@ class RawBookkeeper(Actor):
             self.audit.fail(run)
             # The host cannot tell such a reference from that of a thread which the failed writer has left behind.
             self.audit.may_fail |= is_writer and self.audit.plan.reference == "outside"
+            # Nor does it rely on a task's watch after a cancellation, which is when a writer leaves a thread behind.
+            is_cancelled = is_writer and isinstance(error, asyncio.CancelledError)
+            self.audit.may_fail |= is_cancelled and any(not task.done() for task in self.audit.tasks_with_state)
             # A stream that is closed at a `yield` may not have saved yet, so that is a rollback as in `Audit.fail`.
             is_closed = is_writer and isinstance(error, GeneratorExit) and bool(run.last_savepoint)
             self.audit.may_fail |= is_closed and bool(self.audit.plan.reference)
@@ -265,7 +268,9 @@ class RawBookkeeper(Actor):
                     elif not isinstance(step, Send):
                         await self.apply(run, step)
 
-        self.context.start_task(work(self.lend()))
+        task = self.context.start_task(work(state := self.lend()))
+        if state is not None:
+            self.audit.tasks_with_state.add(task)
         return []
 
     def lend(self) -> list[str] | None:

@@ -3,6 +3,7 @@
 import asyncio
 from collections import Counter
 from collections.abc import Collection, Sequence
+from weakref import WeakSet
 
 import msgspec
 from attrs import define, field
@@ -89,6 +90,8 @@ class Audit:
         """When each change of the state was first stored."""
         self.deletions = 0
         self.is_deleted = False
+        self.tasks_with_state: WeakSet[asyncio.Task[None]] = WeakSet()
+        """The background tasks to which a writer has passed its own state."""
         self.may_fail = not plan.is_healthy
         """Something may have ended the activation, or a turn other than by its own exception."""
 
