@@ -12,7 +12,7 @@ import pytest
 
 from callboard.cli.arguments import call_strictly, encode_arguments
 from callboard.host import Actor, BadCallError, method, persistent
-from callboard.host.actor import definition
+from callboard.host.actor import methods
 from callboard.testing import ActorTestCluster
 
 
@@ -79,7 +79,7 @@ async def test_misspelled_nested_field_is_refused(key):
 async def test_host_that_cannot_check_runs_the_call_once(monkeypatch, capsys):
     async with ActorTestCluster([Shop]) as cluster:
         with monkeypatch.context() as patched:
-            patched.setattr(definition, "STRICT_ARGUMENT", "-unknown to a host of 2.0")
+            patched.setattr(methods, "STRICT_ARGUMENT", "-unknown to a host of 2.0")
             assert await order(cluster, '{"lines": [{"sku": "a"}]}', "k") == 1
         assert await order(cluster, '{"lines": [{"sku": "a"}]}', "k") == 1, "the request does not count for the key"
     assert capsys.readouterr().err.count("ignores a misspelled nested field") == 1

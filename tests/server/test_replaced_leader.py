@@ -49,7 +49,9 @@ async def test_followers_reconnect_to_a_replaced_leader(address: str, interim_le
             cluster.network._nodes[f"{LEADER}:{REPLICA_PORT}"] = "nowhere"
             for name in cluster.processes:
                 cluster.network.cut(name, "nowhere")
-        with patch("callboard.testing.cluster.REPLICA_PORT", REPLICA_PORT + 1 if address == "new" else REPLICA_PORT):
+        with patch(
+            "callboard.testing.simulated_cluster.REPLICA_PORT", REPLICA_PORT + 1 if address == "new" else REPLICA_PORT
+        ):
             await cluster.start_replica(LEADER)
         cluster.log.slow_down(LEADER, 100)  # the followers learn of its election before they learn its address
         assert cluster.log.elect(LEADER)

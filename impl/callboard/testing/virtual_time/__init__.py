@@ -22,13 +22,12 @@ from callboard.testing.virtual_time.loop import (
     VirtualTime,
     advance,
     call_outside,
-    current_process,
     get_virtual_loop,
     settle,
     step,
 )
 from callboard.testing.virtual_time.offline_loop import VirtualLoop, run
-from callboard.testing.virtual_time.processes import Process, Processor, compute, guard_context
+from callboard.testing.virtual_time.processes import Process, Processor, compute, current_process, guard_context
 
 __all__ = [
     "START_S",

@@ -9,11 +9,8 @@ from collections import deque
 from collections.abc import AsyncGenerator, Callable, Collection, Coroutine, Generator
 from contextvars import Context, ContextVar, copy_context
 from heapq import heapify, heappop, heappush
-from typing import TYPE_CHECKING, Any, override
+from typing import Any, Protocol, override
 from weakref import WeakKeyDictionary
-
-if TYPE_CHECKING:
-    from callboard.testing.virtual_time.processes import Process
 
 START_S = 1000.0
 """Initial value of `VirtualLoop.time`."""
@@ -26,7 +23,29 @@ ROUNDS_MAX = 1_000_000
 _TASKS_NAMED_MAX = 30
 
 
-running_process: ContextVar[Process | None] = ContextVar("process", default=None)
+class Scheduled(Protocol):
+    """What the loop needs of a simulated process. `processes.Process` describes these members."""
+
+    name: str
+    wall_offset_ms: int
+    processor: Any
+    _clock_offset_s: float
+    _rate_since_s: float
+    _held: list[Handle] | None
+    _signal_handlers: dict[int, Handle]
+    _held_generators: list[AsyncGenerator[Any, Any]]
+
+    @property
+    def frozen(self) -> bool:
+        """Whether the process is paused."""
+
+    def _time_at(self, true_s: float) -> float: ...
+    def _to_true_time(self, time_s: float) -> float: ...
+    def _hold_task(self, task: asyncio.Task[Any]) -> None: ...
+    def _close_coroutines(self) -> None: ...
+
+
+running_process: ContextVar[Scheduled | None] = ContextVar("process", default=None)
 
 
 class StuckError(RuntimeError):
@@ -75,11 +94,6 @@ def get_virtual_loop(needed_by: str) -> VirtualTime:
     return loop
 
 
-def current_process() -> Process | None:
-    """Return the calling code's simulated process, if any."""
-    return running_process.get()
-
-
 def call_outside[Result](function: Callable[..., Result], *args: Any) -> Result:
     """Return `function(*args)`, called outside any simulated process.
 
@@ -89,7 +103,7 @@ def call_outside[Result](function: Callable[..., Result], *args: Any) -> Result:
     return call_in(None, function, *args)
 
 
-def call_in[Result](process: Process | None, function: Callable[..., Result], *args: Any) -> Result:
+def call_in[Result](process: Scheduled | None, function: Callable[..., Result], *args: Any) -> Result:
     """Return `function(*args)`, called in a process, or outside all of them."""
     token = running_process.set(process)
     try:
@@ -125,13 +139,13 @@ class _Timer(Handle):
     __slots__ = ("clock", "when_s")
 
     when_s: float
-    clock: Process | None
+    clock: Scheduled | None
     """The process whose clock `when_s` refers to."""
 
     def when(self) -> float:
         return self.when_s
 
-    def is_of(self, processes: Collection[Process], owners: Collection[object]) -> bool:
+    def is_of(self, processes: Collection[Scheduled], owners: Collection[object]) -> bool:
         """Whether the timer runs in one of the processes, or calls a method of one of the owners."""
         owner = getattr(self.callback, "__self__", self)
         return any(each is self.context.get(running_process) for each in processes) or any(
@@ -144,7 +158,7 @@ class _Task[Result](asyncio.Task[Result]):
 
     __slots__ = ("number", "process")
 
-    def __init__(self, number: int, process: Process | None, coroutine: Any, **options: Any) -> None:
+    def __init__(self, number: int, process: Scheduled | None, coroutine: Any, **options: Any) -> None:
         self.number = number  # first: asyncio puts the task into a set
         self.process = process
         super().__init__(coroutine, **options)
@@ -178,8 +192,8 @@ class VirtualTime(asyncio.BaseEventLoop):
         """Loop iterations since the clock last advanced."""
         self._before_time_passes: list[asyncio.Future[None]] = []
         """The futures of callers of `settle`."""
-        self._held_processes: list[Process] = []
-        self._generators: WeakKeyDictionary[AsyncGenerator[Any, Any], Process | None] = WeakKeyDictionary()
+        self._held_processes: list[Scheduled] = []
+        self._generators: WeakKeyDictionary[AsyncGenerator[Any, Any], Scheduled | None] = WeakKeyDictionary()
 
     # -- clocks ----------------------------------------------------------------------------------------------------
 
@@ -314,7 +328,9 @@ class VirtualTime(asyncio.BaseEventLoop):
             heappop(self._timers)
         return math.inf
 
-    def find_next_timer(self, paused: Collection[Process], owners: Collection[object]) -> tuple[float, Process | None]:
+    def find_next_timer(
+        self, paused: Collection[Scheduled], owners: Collection[object]
+    ) -> tuple[float, Scheduled | None]:
         """Find the next timer, ignoring those in `paused` processes and those that call methods of `owners`.
 
         Returns:
@@ -328,7 +344,7 @@ class VirtualTime(asyncio.BaseEventLoop):
         due_s, _, timer = min(others)
         return due_s - self._now_s, timer.context.get(running_process)
 
-    def skip(self, duration_s: int, paused: Collection[Process], owners: Collection[object]) -> None:
+    def skip(self, duration_s: int, paused: Collection[Scheduled], owners: Collection[object]) -> None:
         """Advance the clock and postpone the timers that `find_next_timer` ignores.
 
         In `paused` processes, only the wall clock advances.

@@ -10,7 +10,7 @@ from collections.abc import AsyncGenerator, Callable, Coroutine
 from contextlib import suppress
 from contextvars import Context
 from heapq import heapify
-from typing import Any
+from typing import Any, cast
 
 from callboard.testing.virtual_time.loop import Handle, call_in, call_outside, get_virtual_loop, running_process
 
@@ -185,6 +185,11 @@ class Process:
         while self._time_at(true_s) < time_s:
             true_s += max(math.ulp(true_s), math.ulp(time_s) / self._clock_rate)
         return true_s
+
+
+def current_process() -> Process | None:
+    """Return the calling code's simulated process, if any."""
+    return cast("Process | None", running_process.get())
 
 
 class Processor:
