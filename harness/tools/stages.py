@@ -55,7 +55,7 @@ def plan_stages(tiers: Collection[str]) -> list[Stage]:
             Stage("style", "ruff", ["ruff check .", "ruff format --check ."]),
             Stage("layers", "import-linter", ["lint-imports --no-cache", "python -m harness.tools.import_rule"]),
             Stage("protos", "generated code matches spec/protos", ["python -m harness.tools.protos --check"]),
-            Stage("references", "the guide matches the code", ["python -m harness.tools.references --check"]),
+            Stage("manual", "the guide matches the code", ["python -m harness.tools.references --check"]),
             Stage("types", "mypy --strict", ["mypy"]),
         ]
     if "fast" in tiers:

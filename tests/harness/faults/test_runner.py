@@ -31,14 +31,14 @@ from tests.support.histories import history, note, operation, turn
 @pytest.mark.slow
 async def test_runner_injects_client_bugs_in_process(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The runner must inject a seeded client bug into its own process, because the clients run there."""
-    correct, used = Invoker._attempt, []
+    correct, used = Invoker._attempt.__code__, []
 
     async def execute(_: _Run) -> None:
-        used.append(Invoker._attempt)
+        used.append(Invoker._attempt.__code__)
 
     monkeypatch.setattr(_Run, "execute", execute)
     await run(tmp_path, Schedule("again", 1, 0, (), bug="unknown_outcomes_retried"), lambda _: None)
-    assert (used[0] is correct, Invoker._attempt is correct) == (False, True)
+    assert (used[0] is correct, Invoker._attempt.__code__ is correct) == (False, True)
 
 
 def test_each_worker_of_a_web_server_gets_actors() -> None:

@@ -39,7 +39,7 @@ async def test_failed_start_is_reported_once(program: list[str], texts: list[str
 
 
 async def test_failure_shows_rule_action_and_exchange() -> None:
-    program = [sys.executable, "-m", "tests.harness.hostcheck.buggy_host", "host_rules", "tokens_are_floats"]
+    program = [sys.executable, "-m", "tests.harness.hostcheck.buggy_host", "tokens_are_floats"]
     result = await run_command("--case=large_numbers", "--timeout=200", *program, program=["harness.hostcheck"])
     assert result.returncode == 1
     for text in ("violation:", "Keep all 64 bits", "ExclusiveHandoff.Install", "leader welcome {", "host   renewal {"):

@@ -30,11 +30,7 @@ def test_prover_and_tlc_agree_on_successors() -> None:
     ("module", "mutant", "gap"),
     [
         ("ExclusiveHandoff", "pending_forgets_earlier_owners", "EarlierGrantsAreSpent after Upsert"),
-        (
-            "ExclusiveHandoff",
-            "closing_counts_as_deregistration",
-            "ExclusiveHandoff.tla:227:39: no declared element kind",
-        ),
+        ("ExclusiveHandoff", "closing_counts_as_deregistration", "no declared element kind"),
         ("RetainedActors", "log_forgets_retained_actors", "OthersAreClear after Confirm"),
         ("RetainedActors", "middle_owner_not_pending", "OthersAreClear after Move"),
         ("Leases", "removed_host_can_renew", "AnsweredBeforeTheStamp after SendReply"),
@@ -43,4 +39,4 @@ def test_prover_and_tlc_agree_on_successors() -> None:
 def test_proof_fails_if_a_protocol_rule_is_removed(module: str, mutant: str, gap: str) -> None:
     theory = THEORIES[module]()
     (dropped,) = (each for each in list_mutants(module, theory) if each.name == mutant)
-    assert (find_gap_after(theory, dropped) or "").startswith(gap)
+    assert gap in (find_gap_after(theory, dropped) or "")

@@ -63,7 +63,8 @@ class Calls(Simulation):
         self, actor_id: str, turn_ms: int, append: Callable[[Journal, int, str], Awaitable[None]]
     ) -> None:
         world, process = self.world, self.world.routers[0]
-        client, value = process.router.client, world.recorder.new_process()
+        self._started["append"] += 1
+        client, value = process.router.client, self._started["append"]
         journal = client.actor(Journal, actor_id, timeout_ms=turn_ms + CALL_TIMEOUT_MS)
         caller = ActorCaller(world, client, world.random("caller"), patient=True)
         call = caller.record_operation("append", f"list/{actor_id}", value, partial(append, journal, value))

@@ -102,7 +102,7 @@ class SaveMachine(RuleBasedStateMachine):
 
     @property
     def order(self) -> Any:
-        return self.attribute._cell.value  # the descriptor works only in a turn
+        return self.attribute.cell.value  # the descriptor works only in a turn
 
     @rule(place=st.sampled_from(["order", "lines", "by_id"]), edit=EDITS, position=POSITIONS, number=NUMBERS)
     def edit_numbers(self, place: str, edit: str, position: int, number: object) -> None:
