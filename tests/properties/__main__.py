@@ -8,6 +8,7 @@ With --bug, it is 1 if the bug is not found.
 import difflib
 import os
 import random
+import re
 import sys
 import textwrap
 from collections import Counter, defaultdict
@@ -26,6 +27,8 @@ from tests.properties.verdict import WIDTH, find_unexercised, format_verdict
 from tests.seeded_bugs.claims import collect_claims
 
 BUG_SEARCH_MS = 300_000
+UNBREAKABLE = re.compile(r""""(?:\\.|[^"\\])*"|'(?:\\.|[^'\\])*'|(?<!,) """)
+"""A string literal, or a space that follows no comma."""
 
 
 def _format_counts(name: str, counts: Counter[str]) -> str:
@@ -64,8 +67,22 @@ def _choose_machine(bug: str) -> str:
     return BUGS[bug].part if is_in_scope else "cluster"
 
 
+def format_counterexample(batch: Batch) -> str:
+    """Return the steps and the finding for a terminal. Steps break only after commas, so that they remain Python."""
+    wrapper, lines = textwrap.TextWrapper(WIDTH, break_long_words=False, break_on_hyphens=False), []
+    for step in "\n".join([*batch.steps, *batch.final_steps]).splitlines():
+        wrapper.subsequent_indent = "#       " if step.startswith("#") else "    "
+        protected = UNBREAKABLE.sub(lambda found: found[0].replace(" ", "\0"), step)
+        lines.append(wrapper.fill(protected).replace("\0", " "))
+    lines.append("")
+    for line in batch.failure.splitlines():
+        wrapper.subsequent_indent = " " * (len(line) - len(line.lstrip()) + 2)
+        lines.append(wrapper.fill(line))
+    return "\n".join(lines)
+
+
 def _report_failure(task: Task, batch: Batch, examples: int, cpu_s: float) -> None:
-    click.echo("\n".join(["", *batch.steps, *batch.final_steps, "", batch.failure, ""]))
+    click.echo(f"\n{format_counterexample(batch)}\n")
     shrunk = f"; shrunk in {batch.shrink_s:.0f}" if task.name in MACHINES else ""
     click.echo(f"Found in {examples} examples and {cpu_s:.0f} CPU seconds{shrunk}.")
     options = f" BUG={task.bug}" * bool(task.bug) + f" DB={task.store}" * bool(task.store)
