@@ -21,7 +21,11 @@ RUN_OBSERVER = ContextVar[RunObserver | None]("run_observer", default=None)
 
 
 def report_handler_return(actor_type: str, method: str) -> None:
-    """Tell the observer that a timer or reminder has worked. Its turn can also end without running the actor's code."""
+    """Tell the observer that a timer, a reminder or a subscription has worked.
+
+    The end of the turn does not show that. A timer's or reminder's turn can end without running the actor's code, and a
+    subscription that works is cancelled.
+    """
     if (observer := RUN_OBSERVER.get()) is not None:
         observer(actor_type, method, None)
 
