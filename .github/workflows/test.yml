@@ -22,11 +22,11 @@ jobs:
     env:
       CALLBOARD_PYTHON: /usr/local/bin/python
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0
           persist-credentials: false
-      - uses: actions/setup-go@v6 # for Porcupine and the Go router; in CI, their tests fail without it
+      - uses: actions/setup-go@v7 # for Porcupine and the Go router; in CI, their tests fail without it
         with:
           go-version-file: impl/examples/go-router/go.mod
           cache-dependency-path: "**/go.sum"
@@ -37,10 +37,10 @@ jobs:
     runs-on: macos-15
     timeout-minutes: 20
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
-      - uses: actions/setup-python@v6
+      - uses: actions/setup-python@v7
         with:
           python-version: "3.15"
       - run: /bin/bash tla/check

@@ -18,30 +18,30 @@ jobs:
     env:
       CALLBOARD_PYTHON: /usr/local/bin/python
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0
           persist-credentials: false
-      - uses: actions/setup-go@v6 # for Porcupine and the Go router; in CI, their tests fail without it
+      - uses: actions/setup-go@v7 # for Porcupine and the Go router; in CI, their tests fail without it
         with:
           go-version-file: impl/examples/go-router/go.mod
           cache-dependency-path: "**/go.sum"
       - run: git config --system --add safe.directory "$GITHUB_WORKSPACE"
-      - uses: mamba-org/setup-micromamba@v2 # for the other versions of PostgreSQL and etcd
+      - uses: mamba-org/setup-micromamba@v3 # for the other versions of PostgreSQL and etcd
         with:
           init-shell: none
-      - name: Download etcd 3.5
+      - name: Download etcd 3.7
         run: |
           curl -fsSL "$GITHUB_SERVER_URL/etcd-io/etcd/releases/download/$VERSION/etcd-$VERSION-linux-amd64.tar.gz" |
             tar -xz --no-same-owner -C /opt
-          echo "CALLBOARD_ETCD_3_5=/opt/etcd-$VERSION-linux-amd64/etcd" >> "$GITHUB_ENV"
+          echo "CALLBOARD_ETCD_3_7=/opt/etcd-$VERSION-linux-amd64/etcd" >> "$GITHUB_ENV"
         env:
-          VERSION: v3.5.30
+          VERSION: v3.7.5
       - run: make verify
       - if: always()
         run: cat .build/verify/*/summary.md >> "$GITHUB_STEP_SUMMARY"
       - if: always()
-        uses: actions/upload-artifact@v6
+        uses: actions/upload-artifact@v7
         with:
           name: verify
           include-hidden-files: true
@@ -61,10 +61,10 @@ jobs:
     env:
       TLA2TOOLS_JAR: /tmp/tla2tools.jar
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
-      - uses: actions/setup-python@v6
+      - uses: actions/setup-python@v7
         with:
           python-version: "3.15"
       - name: Download TLC, and switch off its usage statistics
