@@ -2,7 +2,7 @@
 
 TESTS replace the variant's own selection, and are passed to pytest. Packages are installed with uv. PostgreSQL and
 etcd come from PATH or, through micromamba, from conda-forge. To use another program, set the variant's variable to its
-path, such as CALLBOARD_ETCD_3_5=/opt/etcd/etcd.
+path, such as CALLBOARD_ETCD_3_7=/opt/etcd/etcd.
 
 Exits with 1 if a test fails, and with 77 if the variant could not be installed.
 """
@@ -91,8 +91,7 @@ VARIANTS = {
     "newest": Variant(DEPENDENCY_TESTS, dependencies="newest"),
     "postgresql-14": Variant(POSTGRES_TESTS, Program("postgres", "postgresql", "14.23")),
     "postgresql-18": Variant(POSTGRES_TESTS, Program("postgres", "postgresql", "18.6")),
-    "etcd-3.4": Variant(ETCD_TESTS, Program("etcd", "etcd", "3.4.23")),
-    "etcd-3.5": Variant(ETCD_TESTS, Program("etcd", "etcd", "3.5.16")),
+    "etcd-3.7": Variant(ETCD_TESTS, Program("etcd", "etcd", "3.7.5")),
     "opentelemetry": Variant(AGENT_TESTS, agent="opentelemetry", groups=["opentelemetry"]),
     "sentry": Variant(AGENT_TESTS, agent="sentry"),
     "sentry-2": Variant("tests/host/test_agents.py -k sentry", groups=["sentry-2"]),

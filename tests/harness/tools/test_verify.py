@@ -49,13 +49,13 @@ def test_each_command_accepts_its_arguments(size: str) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("path", ["/no/such/etcd", sys.executable])
 def test_a_missing_or_wrong_program_is_not_run(path: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("CALLBOARD_ETCD_3_5", path)
-    commands = ["harness.tools.compatibility etcd-3.5", "this"]
+    monkeypatch.setenv("CALLBOARD_ETCD_3_7", path)
+    commands = ["harness.tools.compatibility etcd-3.7", "this"]
     assert not run_parts(
         [Part("partly", "a", 1, commands), Part("bad", "b", 1, ["no_such_module", *commands])], "smoke", tmp_path
     )
     summary = (tmp_path / "summary.md").read_text()
-    assert "partly | a | not run: etcd-3.5" in summary
+    assert "partly | a | not run: etcd-3.7" in summary
     assert "bad | b | FAILED" in summary
 
 
