@@ -25,3 +25,8 @@ def test_search_in_which_no_message_took_effect_gives_no_verdict(monkeypatch: py
 
 def test_an_early_message_violates_the_guarantee_of_messages() -> None:
     assert find_guarantee("together", "DelayedAreNeverEarly").title == "Messages take effect once"
+
+
+@pytest.mark.parametrize("search", ["cluster", "handoff"])
+def test_a_broken_lemma_counts_against_one_owner(search: str) -> None:
+    assert find_guarantee(search, "EarlierGrantsAreSpent").title == "One owner"
