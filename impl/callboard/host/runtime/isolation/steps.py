@@ -15,7 +15,7 @@ from attrs import define
 
 from callboard.host.execution.scope import get_own_scope
 from callboard.host.execution.turn import StepWatch, Turn, get_current_turn
-from callboard.host.runtime.isolation.frames import find_generator, walk_frames
+from callboard.host.runtime.isolation.frames import find_generator
 from callboard.host.runtime.isolation.watches import TaskWatch
 
 type Work = Coroutine[Any, Any, Any]
@@ -82,9 +82,8 @@ def _create_task(previous: Any, owner: Any, wrap: Any, loop: Any, work: Any, **o
 
 def _is_application_code(work: Any) -> bool:
     """Return False for callboard's own tasks, such as a connection's, which serve other turns as well."""
-    if type(work) not in _KNOWN and find_generator(work) is None:
-        return False
-    frame = next(walk_frames(work), None)  # there is none if it has finished
+    # There is no frame if it has finished, or is neither a coroutine nor a step of an asynchronous generator.
+    frame = work.cr_frame if type(work) in _KNOWN else getattr(find_generator(work), "ag_frame", None)
     return frame is not None and not frame.f_globals.get("__name__", "").startswith("callboard.")
 
 
