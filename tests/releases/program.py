@@ -9,13 +9,32 @@ from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from uuid import UUID
 
+import msgspec
 from pydantic import BaseModel
 
-from callboard.host import Actor, ActorFailedError, Host, PostgresStore, SqliteStore, entries, method, persistent, run
+from callboard.host import (
+    Actor,
+    ActorFailedError,
+    ActorKey,
+    Host,
+    PostgresStore,
+    SqliteStore,
+    entries,
+    method,
+    persistent,
+    run,
+)
+from callboard.host.stores.delayed import scan_delayed
+from callboard.host.stores.reminder_errors import get_error
+from callboard.host.stores.scan import list_actor_reminders
+from harness.cluster.processes import wait_until
 
 NAME = "zoë/1"
 DUE = "2026-01-02T03:04:05+05:30"
 CENTURY_MS = 36_500 * 86_400_000
+COURIER = ActorKey("default", "Dispatch", NAME)
+POSTED = [str(number) for number in range(102)]
+"""In the archives, 100 of these delayed messages are sent, one is parked behind them, and the last is scheduled."""
 
 
 @dataclass
@@ -124,16 +143,83 @@ async def add_with_keys(host: Host) -> tuple[int, str]:
     raise AssertionError("the call was not declined")
 
 
+class Letter(msgspec.Struct, tag="letter"):
+    grams: int = 20
+
+
+class Parcel(msgspec.Struct, tag="parcel"):
+    grams: int = 500
+
+
+class Courier(Actor):
+    """In the archives from 3.0.0 on: delayed messages, a failing reminder, and a receipt with a second digest.
+
+    The record of this class has its name, and the tags of a parameter and of a result.
+    """
+
+    type_name = COURIER.actor_type
+    sends_messages = True
+    reminder_key = persistent(str)
+    is_failing = False
+
+    @method
+    async def fill(self) -> None:
+        for letter in POSTED[:-1]:
+            await self.context.send(Inbox, "posted", due=timedelta(milliseconds=1)).add(letter)
+        await self.context.send(Inbox, "posted", due=timedelta(seconds=20)).add(POSTED[-1])
+        await self.context.send(Courier, NAME, due=timedelta(milliseconds=CENTURY_MS)).carry(Parcel())
+        await self.context.remind("failing", due_ms=0)
+
+    @method
+    async def carry(self, item: Letter | Parcel) -> None:
+        raise AssertionError(f"{item} is not due")
+
+    @method(idempotent=timedelta(milliseconds=CENTURY_MS))
+    async def pack(self, letter: Letter) -> Letter | Parcel:
+        assert self.is_failing, "the receipt answers a repeat"
+        return Parcel(letter.grams)
+
+    @method
+    async def read(self) -> str:
+        return self.reminder_key
+
+    async def on_reminder(self, name: str, payload: bytes) -> None:
+        self.reminder_key = self.context.derive_key("step")
+        if self.is_failing:
+            raise ValueError(self.reminder_key)
+
+
+async def pack_with_key(host: Host) -> Letter | Parcel:
+    return await host.client.actor(Courier, NAME, idempotency_key="packed").pack(Letter())
+
+
+async def read_error(store: PostgresStore | SqliteStore) -> str:
+    """Return the last error of the courier's reminder."""
+    (reminder,) = await list_actor_reminders(store, COURIER)
+    return get_error(reminder)
+
+
+async def count_delayed(store: PostgresStore | SqliteStore) -> int:
+    return len([each async for each in scan_delayed(store, COURIER)])
+
+
 def open_store(place: str) -> PostgresStore | SqliteStore:
     return PostgresStore(place) if "://" in place else SqliteStore(place)
 
 
 async def fill(cluster: str, place: str) -> None:
-    async with Host(name="writer", cluster=cluster, actors=[Profile, Blob, Order], store=open_store(place)) as host:
+    async def is_filled() -> bool:
+        return bool(await read_error(store)) and await count_delayed(store) == 3
+
+    store, Courier.is_failing = open_store(place), True
+    async with Host(name="writer", cluster=cluster, actors=[Profile, Blob, Order, Courier], store=store) as host:
         await host.client.actor(Profile, NAME).fill()
         await host.client.actor(Blob, NAME).fill()
         await add_with_keys(host)
         await host.client.actor(Order, NAME).add(3, set())
+        await pack_with_key(host)
+        await host.client.actor(Courier, NAME).fill()
+        await wait_until(is_filled, what="the reminder has failed, and a message is parked")
 
 
 if __name__ == "__main__":

@@ -8,16 +8,35 @@ from base64 import b64decode
 from pathlib import Path
 
 import asyncpg
+import msgspec
 import pytest
 
-from callboard.host import CallSettings, Host, HostSettings
+from callboard.host import Actor, CallSettings, Host, HostRefusedError, HostSettings, method, persistent
 from callboard.protos.generated import admin_pb2
 from harness.cluster.etcd import EtcdCluster
 from harness.cluster.processes import Cluster, ServerProcess, run_command, wait_until
 from tests.releases.freeze import CORDONED, DIRECTORY
-from tests.releases.program import DETAILS, DUE, NAME, Blob, Inbox, Order, Profile, add_with_keys, open_store
+from tests.releases.program import (
+    COURIER,
+    DETAILS,
+    DUE,
+    NAME,
+    POSTED,
+    Blob,
+    Courier,
+    Inbox,
+    Order,
+    Parcel,
+    Profile,
+    add_with_keys,
+    count_delayed,
+    open_store,
+    pack_with_key,
+    read_error,
+)
 
-RELEASES = ["1.0.0", "1.1.0", "1.1.1", "2.0.0"]
+RELEASES = ["1.0.0", "1.1.0", "1.1.1", "2.0.0", "3.0.0"]
+SETTINGS = HostSettings(calls=CallSettings(timeout_ms=120_000))
 pytestmark = [pytest.mark.process, pytest.mark.parametrize("version", RELEASES)]
 
 
@@ -42,10 +61,51 @@ async def check_marks(replica: ServerProcess) -> None:
     assert {each.name for each in reply.marked} == CORDONED
 
 
+async def check_exchanged_tags_are_refused(replica: ServerProcess, place: str) -> None:
+    """The stored record of the class, and its delayed message, show that this release would misread the message."""
+
+    class Letter(msgspec.Struct, tag="parcel"):
+        grams: int = 20
+
+    class Parcel(msgspec.Struct, tag="letter"):
+        grams: int = 500
+
+    class Courier(Actor):
+        type_name = COURIER.actor_type
+        reminder_key = persistent(str)
+
+        @method
+        async def carry(self, item: Letter | Parcel) -> None: ...
+
+    with pytest.raises(HostRefusedError, match="has changed parameter `item` of `carry`"):
+        await Host(cluster=replica.address, actors=[Courier], store=open_store(place)).start()
+
+
+async def check_courier(replica: ServerProcess, place: str) -> None:
+    async def is_done() -> bool:
+        has_reminded = bool(await host.client.actor(Courier, NAME).read())
+        return has_reminded and await host.client.actor(Inbox, "posted").read() == POSTED
+
+    await check_exchanged_tags_are_refused(replica, place)
+    await (store := open_store(place)).open()
+    host = Host(cluster=replica.address, actors=[Courier, Inbox], store=open_store(place), settings=SETTINGS)
+    try:
+        error = await read_error(store)
+        assert await count_delayed(store) == 3
+        async with host:
+            await wait_until(is_done, what="the reminder runs, and the due messages arrive in order")
+            assert error == f"ValueError: {await host.client.actor(Courier, NAME).read()}", "the run keeps its key"
+            assert await pack_with_key(host) == Parcel(20)
+        assert await count_delayed(store) == 1
+    finally:
+        await store.close()
+
+
 async def check_actors(replica: ServerProcess, place: str, version: str) -> None:
-    settings = HostSettings(calls=CallSettings(timeout_ms=120_000))
+    if not version.startswith(("1.", "2.")):
+        await check_courier(replica, place)
     actors = [Profile, Blob, Inbox, Order]
-    host = Host(cluster=replica.address, actors=actors, store=open_store(place), settings=settings)
+    host = Host(cluster=replica.address, actors=actors, store=open_store(place), settings=SETTINGS)
     await host.start()
     try:
         entries = ({}, None) if version == "1.0.0" else ({-1: DETAILS, 300: DETAILS}, 1)
