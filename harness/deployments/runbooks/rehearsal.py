@@ -7,6 +7,7 @@ without a warning, no call ran twice, and no false alert fired.
 
 import asyncio
 import json
+import os
 import resource
 import shutil
 import sys
@@ -25,11 +26,11 @@ from rich.console import Console
 from rich.markup import escape
 from rich.table import Table
 
+from callboard import __version__
 from callboard.core.state.feature_levels import KNOWN_FEATURE_LEVEL
 from callboard.host import CallSettings, Router
 from callboard.protos.generated import admin_pb2
 from callboard.transport.tls import POLL_INTERVAL_S
-from callboard.version import VERSION
 from harness.checkers.writes import Anomaly, check_writes
 from harness.cluster.alerts import HOSTS as HOSTS_JOB
 from harness.cluster.alerts import Scraper, Target
@@ -39,6 +40,7 @@ from harness.cluster.hosts import demo_host
 from harness.cluster.processes import (
     CALLBOARD,
     HOST,
+    REPOSITORY,
     Cluster,
     PortLease,
     Ports,
@@ -60,10 +62,10 @@ ROOM_BYTES = 4096
 LOST_REPLICA_ALERTS = frozenset({"CallboardReplicaDown", "CallboardReplicaIsolated"})
 OUTAGE_ALERTS = LOST_REPLICA_ALERTS | {"CallboardNoLeader", "CallboardHostWithoutLease", "CallboardCallsFail"}
 """The alerts that may fire during an outage."""
-EARLIER_LEVEL = 1
-"""The feature level of the earlier releases. The cluster starts with it, so that it can be downgraded."""
-EARLIER_RELEASES = [each for each in RELEASES if each.startswith("1.")]
-"""Those whose replicas support no higher level, which the rehearsal raises too early."""
+EARLIER = "2.0.0"
+"""The release to downgrade to, and to upgrade from."""
+EARLIER_LEVEL = 2
+"""Its feature level. The cluster starts with it, so that it can be downgraded."""
 
 
 @define
@@ -94,8 +96,6 @@ class Rehearsal(LoadTest):
 
     host_ports: Mapping[str, Sequence[int]]
     """Each host's call port and metrics port."""
-    earlier: str
-    """The release to downgrade to."""
     ca: CertificateAuthority = Factory(CertificateAuthority)
     open_router: AsyncExitStack = Factory(AsyncExitStack)
     """Closes the current router."""
@@ -111,7 +111,7 @@ class Rehearsal(LoadTest):
     scraper: Scraper = Factory(lambda self: Scraper(self._iter_targets), takes_self=True)
 
     async def _run_events(self) -> None:
-        earlier = await asyncio.to_thread(unpack_wheel, RELEASES[self.earlier], self.directory)
+        earlier = await asyncio.to_thread(unpack_wheel, RELEASES[EARLIER], self.directory)
         with EtcdCluster(self.directory / "etcd") as etcd:
             began_ns = time.monotonic_ns()
             async with self.scraper.run_in_background():
@@ -133,14 +133,16 @@ class Rehearsal(LoadTest):
             self.router = router
             await self._restart_replicas()
             await self._restart_hosts()
-        async with self.step(f"downgrade to {self.earlier}"):
-            for server in self.cluster.servers:
-                server.environment = {"PYTHONPATH": str(earlier)}
+            await self._expect_release(__version__)
+        async with self.step(f"downgrade to {EARLIER}"):
+            environment = {"PYTHONPATH": f"{earlier}{os.pathsep}{REPOSITORY}"}
+            await self._restart_hosts(environment)
+            await self._restart_replicas(environment)
+            await self._expect_release(EARLIER)
+        async with self.step(f"upgrade from {EARLIER}"):
             await self._restart_replicas()
-            if VERSION in [(await server.status()).callboard_version for server in self.cluster.servers]:
-                raise ProcessError(f"a replica of {self.earlier} reports the version of this checkout, {VERSION}")
-        async with self.step("upgrade, raise level early"):
-            await self._upgrade_too_early()
+            await self._restart_hosts()
+            await self._expect_release(__version__)
         async with self.step("rotate CA and certificates"):
             await self._rotate()
 
@@ -158,6 +160,8 @@ class Rehearsal(LoadTest):
             await self._restore()
 
     async def _run_later_releases(self, etcd: EtcdCluster) -> None:
+        async with self.step("raise level early"):
+            await self._upgrade_too_early()
         async with self.step("move to etcd"):
             await self._resize(self.make_group(3, "--await-restore", *etcd.flags, engine="etcd"))
         async with self.step("raise level early (etcd)"):
@@ -230,10 +234,10 @@ class Rehearsal(LoadTest):
             servers.append(ServerProcess(name, each, directory / name, more, program=self.program))
         return servers
 
-    def make_host(self, name: str) -> None:
+    def make_host(self, name: str, environment: Mapping[str, str] | None = None) -> None:
         """Add an unstarted host that is configured with the current replicas."""
         calls, metrics = self.host_ports[name]
-        self.hosts[name] = demo_host(name, calls, ",".join(self.cluster.addresses), self.directory)
+        self.hosts[name] = demo_host(name, calls, ",".join(self.cluster.addresses), self.directory, environment)
         self.hosts[name].command.append(f"--metrics={HOST}:{metrics}")
 
     def certify(self, name: str) -> list[str]:
@@ -283,11 +287,12 @@ class Rehearsal(LoadTest):
         await self.cluster.wait_ready()
         await wait_until(server.ready, what=f"{server.name} is ready")
 
-    async def _restart_replicas(self) -> None:
+    async def _restart_replicas(self, environment: Mapping[str, str] | None = None) -> None:
         for server in self.cluster.servers:
+            server.environment = dict(environment or {})
             await self._restart(server)
 
-    async def _restart_hosts(self) -> None:
+    async def _restart_hosts(self, environment: Mapping[str, str] | None = None) -> None:
         async def ready(port: int) -> bool:
             with suppress(aiohttp.ClientError):
                 async with aiohttp.request("GET", f"http://{HOST}:{port}/readyz") as reply:
@@ -296,9 +301,18 @@ class Rehearsal(LoadTest):
 
         for name, (_, metrics) in self.host_ports.items():
             await self.hosts[name].stop()
-            self.make_host(name)
+            self.make_host(name, environment)
             self.hosts[name].start()
             await wait_until(partial(ready, metrics), what=f"{name} is ready")
+
+    async def _expect_release(self, version: str) -> None:
+        """Raise ProcessError unless every replica and host reports this version."""
+        request = admin_pb2.ListMembersRequest(namespace=NAMESPACE, linearizable=True)
+        reply = await (await self.cluster.leader()).call_admin("ListMembers", request.SerializeToString())
+        reported = [each.host.callboard_version for each in admin_pb2.ListMembersReply.FromString(reply).members]
+        reported += [(await server.status()).callboard_version for server in self.cluster.servers]
+        if (found := {each.partition("+")[0] for each in reported}) != {version}:
+            raise ProcessError(f"every process should run {version}, but they report {sorted(found)}")
 
     async def _upgrade_too_early(self) -> None:
         """Upgrade each replica with --feature-level already set, and check that the level waits for the last one."""
@@ -308,7 +322,6 @@ class Rehearsal(LoadTest):
         async def upgrade(server: ServerProcess) -> None:
             flags = server.command[server.command.index("serve") :]
             server.command = [sys.executable, "-m", *self.program, *flags, f"--feature-level={self.level}"]
-            server.environment = {}
             await self._restart(server)
 
         async def raised() -> bool:
@@ -461,12 +474,12 @@ def _make_router(addresses: Sequence[str]) -> Router:
     return Router(cluster=",".join(addresses), namespace=NAMESPACE, calls=CallSettings(timeout_ms=CALL_TIMEOUT_MS))
 
 
-async def rehearse(directory: Path, console: Console, *, earlier: str) -> Finished:
+async def rehearse(directory: Path, console: Console) -> Finished:
     """Run and verify the rehearsal. Raises TimeoutError or ProcessError if it does not finish."""
     lease, cluster = PortLease(2 * len(HOSTS)), Cluster(2 * REPLICAS_MAX, directory=directory / "replicas")
     ports = {name: lease.ports[2 * number : 2 * number + 2] for number, name in enumerate(HOSTS)}
     router = _make_router(cluster.addresses[:1])
-    rehearsal = Rehearsal(cluster, router, {}, directory, console, host_ports=ports, earlier=earlier)
+    rehearsal = Rehearsal(cluster, router, {}, directory, console, host_ports=ports)
     try:
         cluster.servers = rehearsal.make_group(1, beside=False)
         cluster.start()
@@ -486,16 +499,9 @@ async def rehearse(directory: Path, console: Console, *, earlier: str) -> Finish
 
 
 @click.command(help=__doc__)
-@click.option(
-    "--earlier",
-    type=click.Choice(EARLIER_RELEASES),
-    default=EARLIER_RELEASES[-1],
-    show_default=True,
-    help="The release to downgrade to.",
-)
-def command(earlier: str) -> None:
+def command() -> None:
     """Run the rehearsal."""
-    sys.exit(main("rehearsal", partial(rehearse, earlier=earlier)))
+    sys.exit(main("rehearsal", rehearse))
 
 
 if __name__ == "__main__":
