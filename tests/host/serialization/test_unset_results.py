@@ -128,3 +128,49 @@ async def test_answer_from_a_receipt_and_a_stream_keep_them_too():
         streamed = [each async for each in cluster.client.actor(Draft, "a").stream()]
     assert repeated == first
     assert [each.model_dump(exclude_unset=True) for each in (first, repeated, *streamed)] == [{"name": "1"}] * 3
+
+
+class Seat(BaseModel, frozen=True):
+    row: str
+    number: int = 0
+    tags: frozenset[str] = frozenset()
+
+
+class Block(BaseModel):
+    seats: set[tuple[int, Seat]]
+
+
+SEATS = [Seat(row=f"r{row}", **({"number": 0} if row % 2 else {"tags": frozenset("abc")})) for row in range(20)]
+
+
+def list_set_fields(seats):
+    return {each.row: each.model_fields_set for each in seats}
+
+
+@pytest.mark.parametrize(
+    ("kind", "value", "unwrap"),
+    [
+        (frozenset[Seat], frozenset(SEATS), list),
+        (dict[int, set[Seat]], {7: set(SEATS)}, lambda each: each[7]),
+        (RootModel[set[Seat]], RootModel[set[Seat]](set(SEATS)), lambda each: each.root),
+        (Block, Block(seats=set(enumerate(SEATS))), lambda each: [seat for _, seat in each.seats]),
+    ],
+)
+def test_members_of_a_set_keep_their_unset_fields(kind, value, unwrap):
+    async def echo(self, given: kind) -> kind: ...
+
+    called = ActorType.from_class(type("Box", (Actor,), {"echo": method(echo)})).methods["echo"]
+    argument = called.decode_arguments(called.encode_arguments((value,), {}))["given"]
+    result = called.decode_result(called.encode_result(value))
+    assert list_set_fields(unwrap(argument)) == list_set_fields(SEATS)
+    assert list_set_fields(unwrap(result)) == list_set_fields(SEATS)
+
+
+def test_caller_with_another_class_marks_the_right_members():
+    class NewerSeat(BaseModel, frozen=True):
+        number: int = 0
+        tags: frozenset[str] = frozenset()
+        row: str
+
+    payload = inspect_method(list[Seat]).encode_result(SEATS)
+    assert list_set_fields(inspect_method(set[NewerSeat]).decode_result(payload)) == list_set_fields(SEATS)

@@ -151,8 +151,8 @@ class Method:
 
     @_decode_value.default
     def _make_decoder(self) -> Callable[[bytes], Any]:
-        decode = self.result.decode
-        return (lambda payload: apply_marks(decode(payload), payload)) if self._marks_result else decode
+        decode, shape = self.result.decode, self.result.shape
+        return (lambda payload: apply_marks(decode(payload), shape, payload)) if self._marks_result else decode
 
     @_encode_values.default
     def _make_encoder(self) -> Callable[[dict[str, Any]], bytes]:

@@ -4,7 +4,7 @@ A path is a sequence of steps that follows the encoding:
 
     str             a field's encoded name, or a key of a dict whose keys are all strings
     int, from 0     a position in a sequence, in any other dict, or in a Struct that is encoded as an array
-    int, below 0    a member of a set, in the order of `_spell`
+    int, below 0    a member of a set, in the order of `spell`
     None            the root of a `RootModel`
 
 `list_columns` finds the paths of a value's objects, and `PathResolver` finds the object at a path.
@@ -23,7 +23,7 @@ from attrs import Factory, define
 
 from callboard.host.common import pydantic_internals
 from callboard.host.serialization.encoding import decode_plain, encode
-from callboard.host.serialization.inspection import match_class
+from callboard.host.serialization.inspection import match_class, spell
 from callboard.host.serialization.type_hints import (
     ANY,
     COMPILED_MAX,
@@ -193,7 +193,7 @@ def _make_item_edge(shape: Shape, kind: Any, get_items: Callable[[Any], Any] | N
         return chain.from_iterable(map(get_values, owners) if get_values else owners)
 
     def extend(paths: list[Path], owners: Iterable[Any]) -> list[Path]:
-        steps = map(_list_steps, map(get_items, owners) if get_items else owners)
+        steps = map(list_steps, map(get_items, owners) if get_items else owners)
         return [(*path, step) for path, own in zip(paths, steps, strict=True) for step in own]
 
     return _Edge(shape, read, extend)
@@ -210,24 +210,13 @@ def name_steps(kind: Any) -> dict[Step, str]:
     return {key: name for name, key in names.items()}
 
 
-def _list_steps(collection: Any) -> Iterable[Step]:
+def list_steps(collection: Any) -> Iterable[Step]:
     """Return the step to each item, in the order of iteration."""
     if isinstance(collection, _SETS):
-        steps = {id(member): ~rank for rank, member in enumerate(sorted(collection, key=_spell))}
+        steps = {id(member): ~rank for rank, member in enumerate(sorted(collection, key=spell))}
         return [steps[id(member)] for member in collection]
     is_named = isinstance(collection, DICTS) and {*map(type, collection)} == {str}
     return collection if is_named else range(len(collection))
-
-
-def _spell(value: Any) -> bytes:
-    """Return a sort key that, unlike the encoding, does not depend on the order of nested sets."""
-    if isinstance(value, _SETS):
-        return b"".join(sorted(map(_spell, value)))
-    if isinstance(value, frozendict):
-        value = list(value.items())
-    elif names := get_attributes(value.__class__):
-        value = [getattr(value, name, None) for name in names]
-    return b"".join(map(_spell, value)) if isinstance(value, _SEQUENCES) else encode(value)
 
 
 def walk_plain(plain: Any, path: Path = ()) -> Iterator[tuple[Path, Any]]:
@@ -331,6 +320,6 @@ class PathResolver:
                 names = zip(decode_plain(encode(list(outer))), outer, strict=True)  # as a plain form has them
                 keys = dict(enumerate(outer)) | {name: key for name, key in names if isinstance(name, str)}
             else:
-                keys = dict(zip(_list_steps(outer), outer, strict=True))
+                keys = dict(zip(list_steps(outer), outer, strict=True))
             self._keys[id(outer)] = outer, keys
         return self._keys[id(outer)][1]

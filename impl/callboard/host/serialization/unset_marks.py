@@ -6,7 +6,8 @@ spelling: the name of an unset field has msgpack's format `str 16`, although a s
 the same value as without the marks, and they stay in place wherever the bytes go, as into a receipt.
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import suppress
 from typing import Any
 
 import msgspec
@@ -15,8 +16,9 @@ from callboard.host.common import pydantic_internals
 from callboard.host.serialization.changes import read_header
 from callboard.host.serialization.encoding import Payload, decode_plain, make_shallow_decoder
 from callboard.host.serialization.object_marks import find_unset
-from callboard.host.serialization.paths import Path, PathResolver, Step, list_columns
+from callboard.host.serialization.paths import MISSING, Path, PathResolver, Step, list_columns, list_steps
 from callboard.host.serialization.type_hints import Shape
+from callboard.host.serialization.unknown_fields import map_decoded_objects
 
 _MARK = b"\xda\x00"
 """Begins a `str 16` of less than 256 bytes. The next byte is its length."""
@@ -31,11 +33,18 @@ type _Tree = dict[Step, _Tree]
 def mark_unset(value: Any, shape: Shape, payload: bytes) -> bytes:
     """Return `payload`, the encoding of `value`, with a mark on each unset field."""
     tree: _Tree = {}
+    resolver = PathResolver(value)
+    places: dict[Path, dict[Step, int]] = {}  # the position of each member in the encoding of a set
     for names, paths in find_unset(list_columns(value, shape)):
         for path in paths:
             branch = tree
-            for step in path:
-                branch = branch if step is None else branch.setdefault(step, {})  # a root model is encoded as its root
+            for depth, step in enumerate(path):
+                if isinstance(step, int) and step < 0:
+                    if (outer := path[:depth]) not in places:
+                        places[outer] = {each: place for place, each in enumerate(list_steps(resolver.get(outer)))}
+                    branch = branch.setdefault(places[outer][step], {})
+                elif step is not None:  # a root model is encoded as its root
+                    branch = branch.setdefault(step, {})
             for name in names:
                 branch.setdefault(name, {})[None] = {}
     return _mark(payload, tree) if tree else payload
@@ -54,16 +63,29 @@ def _mark(encoded: Payload, tree: _Tree) -> bytes:
     return b"".join((header, *items))
 
 
-def apply_marks(value: Any, payload: bytes) -> Any:
+def apply_marks(value: Any, shape: Shape, payload: bytes) -> Any:
     """Return the value that was decoded from `payload`, with the marked fields unset."""
+    if _MARK not in payload:
+        return value
     resolver = PathResolver(value)
-    for path, names in _find_marks(payload, ()) if _MARK in payload else ():
-        model = resolver.get(path)
+    find_in_set = None
+    for path, names in _find_marks(payload, ()):
+        if (model := resolver.get(path)) is MISSING:  # a decoded set has no positions
+            find_in_set = find_in_set or _make_finder(value, shape, payload)
+            model = find_in_set(path)
         while pydantic_internals.is_root_model(model):
             model = model.root
         if pydantic_internals.is_model(type(model)):  # the host's release may have another class
             pydantic_internals.get_fields_set(model).difference_update(names)
     return value
+
+
+def _make_finder(value: Any, shape: Shape, payload: bytes) -> Callable[[Path], Any]:
+    """Return a slow function that finds the object which was decoded from a place in `payload`, or else None."""
+    plain, objects = PathResolver(decode_plain(payload)), {}
+    with suppress(ValueError):  # a Struct that is sent as an array has fields that this release lacks
+        objects = map_decoded_objects(value, plain.root, shape)
+    return lambda path: objects.get(id(plain.get(path)))
 
 
 def _find_marks(encoded: bytes, path: Path) -> Iterator[tuple[Path, list[str]]]:
