@@ -4,7 +4,7 @@ Runs three callboard replicas and, if DAPR_PLACEMENT is set, three Dapr placemen
 load on this machine. Like daprd 1.18, each sidecar has its own connection and acknowledges every order. On both sides,
 sidecars dial the leader first.
 
-Dapr 1.18.3 serves health checks on all interfaces, ignoring --healthz-listen-address. Everything else listens on
+Before 1.19, Dapr serves health checks on all interfaces, ignoring --healthz-listen-address. Everything else listens on
 127.0.0.1.
 """
 

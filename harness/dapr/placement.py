@@ -18,7 +18,7 @@ placement_option = click.option(
 
 
 class DaprPlacement(ServerProcess):
-    """One replica. Dapr 1.18.3 ignores --healthz-listen-address, and serves health checks on every interface."""
+    """One replica. Before 1.19, Dapr ignores --healthz-listen-address, and serves health checks everywhere."""
 
     def __init__(self, binary: Path, name: str, ports: Ports, directory: Path, peers: str) -> None:
         super().__init__(name, ports, directory)

@@ -5,10 +5,10 @@ all versions run together, as during an upgrade. The command fails if an actor i
 calls do not recover after a step.
 
 With a Scheduler, the last binary also runs an application on Dapr's Python SDK, whose reminders and workflows must
-recover too. This needs Dapr 1.18 and redis-server.
+recover too. This needs Dapr 1.18 or newer, and redis-server.
 
-With Sentry, the runs are repeated with mutual TLS. Sentry 1.18 serves health checks on every interface; everything else
-stays on 127.0.0.1.
+With Sentry, the runs are repeated with mutual TLS. Before 1.19, Sentry serves health checks on every interface;
+everything else stays on 127.0.0.1.
 """
 
 import asyncio

@@ -58,7 +58,7 @@ def main(*, placement: Path | None, publish: bool) -> None:
     if placement is None:
         click.echo("To add Dapr's own service: make compare DAPR_PLACEMENT=path/to/placement")
     else:
-        click.echo("Dapr 1.18.3 opens its health ports on every interface, whatever its flags say.")
+        click.echo("Before 1.19, Dapr opens its health ports on every interface.")
         click.echo("harness/faults/compare/README.md shows how to confine them.")
     shutil.rmtree(OUTPUT, ignore_errors=True)
     results: list[Result] = []

@@ -70,7 +70,7 @@ def test_valid_sidecar_messages_are_accepted() -> None:
         (
             evolve(GOOD, namespace="", operation=HostOperation.UNKNOWN),
             "FAILED_PRECONDITION",
-            "this sidecar reports no namespace, so it probably predates Dapr 1.14; upgrade to 1.16 to 1.18",
+            "this sidecar reports no namespace, so it probably predates Dapr 1.14; upgrade to 1.16 to 1.19",
         ),
         (evolve(GOOD, namespace="n" * 256), "INVALID_ARGUMENT", "namespace has 256 characters; the limit is 255"),
         (evolve(GOOD, port=-1), "INVALID_ARGUMENT", "port -1 is not between 0 and 65535"),
