@@ -6,7 +6,7 @@ import re
 import ssl
 from collections import deque
 from contextlib import suppress
-from typing import Any, NoReturn
+from typing import Any, NoReturn, cast
 
 import grpc
 import grpc.aio
@@ -319,7 +319,7 @@ class _StreamCall:
     @staticmethod
     async def _receive(call: grpc.aio.StreamStreamCall[Any, Any]) -> bytes | None:
         try:
-            return await anext(aiter(call))  # `call.read` drops received messages once the call is done
+            return cast("bytes", await anext(aiter(call)))  # `call.read` drops received messages once the call is done
         except StopAsyncIteration:
             if await call.code() is grpc.StatusCode.OK:
                 return None

@@ -5,7 +5,7 @@ import datetime as dt
 import logging
 import traceback
 from collections import Counter, defaultdict
-from collections.abc import Hashable, MutableMapping
+from collections.abc import MutableMapping
 from typing import Any
 
 from attrs import define, field
@@ -96,7 +96,7 @@ class TurnWarnings:
     _counts: Counter[int] = field(init=False, factory=Counter)
     """The records of this minute by level, so that a flood of warnings cannot hide an error."""
     _suppressed: Counter[int] = field(init=False, factory=Counter)
-    _causes: defaultdict[int, set[Hashable]] = field(init=False, factory=lambda: defaultdict(set))
+    _causes: defaultdict[int, set[object]] = field(init=False, factory=lambda: defaultdict(set))
     """The causes that were logged in this minute, by level."""
     _minute: asyncio.TimerHandle | None = field(init=False, default=None)
     _outages: RejectionThrottle = field(init=False, factory=RejectionThrottle)
@@ -153,7 +153,7 @@ class TurnWarnings:
         """Log a bug of an actor that no caller learns of, unless there were too many in this minute."""
         self._log(logging.ERROR, text, text, **fields)
 
-    def _log(self, level: int, text: str, cause: Hashable, /, **fields: object) -> None:
+    def _log(self, level: int, text: str, cause: object, /, **fields: object) -> None:
         if self._minute is None:
             self._minute = asyncio.get_running_loop().call_later(60, self.flush)
         self._counts[level] += 1
@@ -179,7 +179,7 @@ class TurnWarnings:
                 log.log(level, text, left_out=left_out)
 
 
-def _identify_cause(error: BaseException) -> Hashable:
+def _identify_cause(error: BaseException) -> object:
     """Return an exception's class and the lines that it has passed. Its text often differs for each actor."""
     if isinstance(error, BaseExceptionGroup):
         return frozenset(map(_identify_cause, error.exceptions))

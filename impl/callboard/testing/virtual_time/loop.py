@@ -398,7 +398,7 @@ class VirtualTime(asyncio.BaseEventLoop):
             task = _Task(self._last_task, process, coro, loop=self, name=name, context=context, **options)
         else:
             task = self._task_factory(self, coro, **({} if context is None else {"context": context}), **options)
-            task.process = process  # type: ignore[attr-defined]
+            task.process = process
             if name is not None:
                 task.set_name(name)
         if process is not None and process._held is not None:
