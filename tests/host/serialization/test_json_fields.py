@@ -58,6 +58,8 @@ def make_state(annotation, base=BaseModel):
         (lambda line: list[Json[line]], lambda line: [line], lambda held: held[0]),
         (lambda line: Json[list[line]], lambda line: [line], lambda held: held[0]),
         (lambda line: Json[dict[int, line]], lambda line: {7: line}, lambda held: held[7]),
+        (lambda line: Json[dict[bool, line]], lambda line: {True: line}, lambda held: held[True]),
+        (lambda line: Json[dict[datetime, line]], lambda line: {NEWER.packed: line}, lambda held: held[NEWER.packed]),
         (lambda line: RootModel[Json[line]], RootModel[Json[NewerLine]].model_construct, lambda held: held.root),
     ],
 )

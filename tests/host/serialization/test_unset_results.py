@@ -3,6 +3,7 @@
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from datetime import datetime, timedelta
+from decimal import Decimal
 from enum import StrEnum
 from typing import NamedTuple
 from uuid import UUID, uuid4
@@ -11,7 +12,7 @@ import msgspec
 import pytest
 from pydantic import BaseModel, Field, RootModel, create_model
 
-from callboard.host import Actor, method, persistent
+from callboard.host import Actor, MemoryStore, method, persistent
 from callboard.host.actor.definition import ActorType
 from callboard.host.serialization.encoding import decode_plain, encode_message
 from callboard.testing import ActorTestCluster
@@ -174,3 +175,60 @@ def test_caller_with_another_class_marks_the_right_members():
 
     payload = inspect_method(list[Seat]).encode_result(SEATS)
     assert list_set_fields(inspect_method(set[NewerSeat]).decode_result(payload)) == list_set_fields(SEATS)
+
+
+class Edit(BaseModel, frozen=True, extra="allow"):
+    price: float = 0
+    fee: Decimal | None = Field(default=0)
+    add: tuple[str, ...] = ()
+    remove: tuple[str, ...] = ()
+
+
+class Edits(BaseModel):
+    edits: set[Edit] = Field(default_factory=set)
+
+
+EDITS = [
+    pytest.param(
+        {Edit(price=1, fee=None, **{name: (str(tag),)}) for tag in range(40) for name in ("add", "remove")},
+        id="the same values in other fields",
+    ),
+    pytest.param({Edit(fee=None, price=1, note=1), Edit(fee=None, price=1, add=(), note=2)}, id="only extras differ"),
+    pytest.param({Edit(fee=None, add=("b",)), Edit(fee=None, price=0, add=("a",))}, id="an int default of a float"),
+    pytest.param({Edit(price=1, add=("b",)), Edit(price=1, fee=0, add=("a",))}, id="an int default of a Decimal"),
+]
+
+
+def list_edits(edits):
+    return sorted((each.add, each.remove, sorted(each.model_fields_set)) for each in edits)
+
+
+@pytest.mark.parametrize("edits", EDITS)
+def test_similar_members_of_an_argument_keep_their_own_unset_fields(edits):
+    async def apply(self, given: set[Edit]) -> None: ...
+
+    called = ActorType.from_class(type("Box", (Actor,), {"apply": method(apply)})).methods["apply"]
+    assert list_edits(called.decode_arguments(called.encode_arguments((edits,), {}))["given"]) == list_edits(edits)
+
+
+@pytest.mark.parametrize("edits", EDITS)
+async def test_similar_members_of_a_state_keep_their_own_unset_fields(edits):
+    class Box(Actor):
+        state = persistent(Edits)
+
+        @method
+        async def fill(self) -> None:
+            others = {Edit(price=-1 - number) for number in range(1000)}
+            self.state.edits = {each.model_copy() for each in edits} | others
+            for each in others:  # the set keeps its large table, so its loaded copy has another order
+                self.state.edits.remove(each)
+
+        @method
+        async def read(self) -> list[Edit]:
+            return list(self.state.edits)
+
+    store = MemoryStore()
+    async with ActorTestCluster([Box], store=store) as cluster:
+        await cluster.client.actor(Box, "a").fill()
+    async with ActorTestCluster([Box], store=store) as cluster:
+        assert list_edits(await cluster.client.actor(Box, "a").read()) == list_edits(edits)

@@ -1,8 +1,11 @@
 """Opens pydantic's `Json[...]` fields, which are encoded as text, so that their objects can keep unknown fields."""
 
 import sys
+from datetime import datetime
 from functools import cached_property, lru_cache
 from typing import Any, Union
+
+import msgspec
 
 from callboard.host.common import pydantic_internals
 from callboard.host.serialization.type_hints import COMPILED_MAX, Shape
@@ -39,6 +42,11 @@ def open_json_fields(plain: dict[Any, Any] | list[Any], shape: Shape) -> None:
         for step, part in plain.items() if isinstance(plain, dict) else enumerate(plain):
             if type(part) is str and _is_json_of_objects(shape.get_part(step)):
                 plain[step] = JsonText(part)
+
+
+def format_json_key(key: object) -> object:
+    """Return the string that stands for a plain dict's key in JSON, or else the key itself."""
+    return msgspec.json.encode(key).decode().strip('"') if isinstance(key, int | float | datetime) else key
 
 
 @lru_cache(maxsize=COMPILED_MAX)

@@ -4,18 +4,20 @@ A path is a sequence of steps that follows the encoding:
 
     str             a field's encoded name, or a key of a dict whose keys are all strings
     int, from 0     a position in a sequence, in any other dict, or in a Struct that is encoded as an array
-    int, below 0    a member of a set, in the order of `spell`
+    int, below 0    a member of a set, in the order of `_sort_members`
     None            the root of a `RootModel`
 
 `list_columns` finds the paths of a value's objects, and `PathResolver` finds the object at a path.
 """
 
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
+from decimal import Decimal
 from enum import Enum
 from functools import cache, lru_cache
 from itertools import chain, compress, repeat
 from operator import add
+from types import NoneType
 from typing import Any, ForwardRef, Union
 
 import msgspec
@@ -23,12 +25,13 @@ from attrs import Factory, define
 
 from callboard.host.common import pydantic_internals
 from callboard.host.serialization.encoding import decode_plain, encode
-from callboard.host.serialization.inspection import match_class, spell
+from callboard.host.serialization.inspection import identify, match_class
 from callboard.host.serialization.type_hints import (
     ANY,
     COMPILED_MAX,
     DICTS,
     Shape,
+    build_shape,
     get_attributes,
     is_subclass,
     list_members,
@@ -213,10 +216,38 @@ def name_steps(kind: Any) -> dict[Step, str]:
 def list_steps(collection: Any) -> Iterable[Step]:
     """Return the step to each item, in the order of iteration."""
     if isinstance(collection, _SETS):
-        steps = {id(member): ~rank for rank, member in enumerate(sorted(collection, key=spell))}
+        steps = {id(member): ~rank for rank, member in enumerate(_sort_members(collection))}
         return [steps[id(member)] for member in collection]
     is_named = isinstance(collection, DICTS) and {*map(type, collection)} == {str}
     return collection if is_named else range(len(collection))
+
+
+def _sort_members(members: Collection[Any]) -> list[Any]:
+    """Return a set's members in an order that its decoded copy has too. Stored paths depend on this order."""
+    keys = {id(member): _spell(member) for member in members}
+    ordered = members if len({*keys.values()}) == len(keys) else sorted(members, key=identify)
+    return sorted(ordered, key=lambda member: keys[id(member)])
+
+
+def _spell(value: Any) -> bytes:
+    """Return a sort key that does not depend on the order of nested sets. Different values can have the same one."""
+    if isinstance(value, _SETS):
+        return b"".join(sorted(map(_spell, value)))
+    if isinstance(value, frozendict):
+        value = list(value.items())
+    elif names := get_attributes(value.__class__):
+        widened = _find_widened_fields(value.__class__)
+        parts = ((name, getattr(value, name, None)) for name in names)
+        value = [widened[name](part) if type(part) is int and name in widened else part for name, part in parts]
+    return b"".join(map(_spell, value)) if isinstance(value, _SEQUENCES) else encode(value)
+
+
+@lru_cache(maxsize=COMPILED_MAX)
+def _find_widened_fields(kind: Any) -> dict[str, Callable[[int], Any]]:
+    """Return the fields of a model in which an int, as in `price: float = 0`, is loaded as another class."""
+    parts = build_shape(kind).parts if pydantic_internals.is_model(kind) else {}
+    kinds = {name: part.kinds - {Union, NoneType} for name, part in parts.items()}
+    return {name: wider for name, own in kinds.items() for wider in (float, Decimal) if own == {wider}}
 
 
 def walk_plain(plain: Any, path: Path = ()) -> Iterator[tuple[Path, Any]]:

@@ -83,7 +83,8 @@ def _create_task(previous: Any, owner: Any, wrap: Any, loop: Any, work: Any, **o
 def _is_application_code(work: Any) -> bool:
     """Return False for callboard's own tasks, such as a connection's, which serve other turns as well."""
     # There is no frame if it has finished, or is neither a coroutine nor a step of an asynchronous generator.
-    frame = work.cr_frame if type(work) in _KNOWN else getattr(find_generator(work), "ag_frame", None)
+    # A `WatchedCoroutine` around such a step lacks the attribute.
+    frame = getattr(work, "cr_frame", None) if type(work) in _KNOWN else getattr(find_generator(work), "ag_frame", None)
     return frame is not None and not frame.f_globals.get("__name__", "").startswith("callboard.")
 
 
