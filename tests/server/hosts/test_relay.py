@@ -106,6 +106,23 @@ async def test_unchanged_renewal_is_relayed_as_only_its_sequence_number() -> Non
         stream.close()
 
 
+async def test_the_leader_ends_a_call_whose_last_stream_the_follower_has_ended() -> None:
+    settings = evolve(memory_settings(), host_service=HostServiceSettings(slot_bits=4, handoff=LONG_TIMEOUTS))
+    async with run_replica(settings) as replica, open_channel(f"127.0.0.1:{replica.grpc_port}") as channel:
+        stream = await open_stream(channel, RELAY)
+        hello, end = (
+            relays_pb2.Parts(parts=[relays_pb2.Part(stream=1, **part)]).SerializeToString()
+            for part in ({"message": make_hello().SerializeToString()}, {"code": Code.CANCELLED})
+        )
+        await stream.write(hello)
+        await read_message(stream, "welcome")
+        await stream.write(end)
+        async with asyncio.timeout(20):  # an open call would delay the replica's shutdown
+            while await stream.read() is not None:
+                pass
+        stream.close()
+
+
 async def read_part(stream: StreamCall) -> relays_pb2.Part:
     """Read the leader's next message, and return its only part."""
     (part,) = relays_pb2.Parts.FromString(await stream.read() or b"").parts

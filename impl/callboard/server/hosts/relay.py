@@ -71,6 +71,10 @@ class _Writer:
             self._cancel_timer()
             self._timer = loop.call_at(at, self._due.set)
 
+    def wake(self) -> None:
+        """Let `run` write what is queued, and check whether it is over."""
+        self._due.set()
+
     def close(self) -> None:
         """Discard unsent parts, and any that are posted later."""
         self._closed = True
@@ -275,6 +279,8 @@ class _RelayedHosts:
                 elif part.stream > self._newest and not part.code:  # lower numbers are already closed
                     self._newest = part.stream
                     await self._open(part)
+            if not self.links:  # the follower leaves the call open if each side has ended one of its last two streams
+                self.writer.wake()
             payload = await call.read()
         return OK
 
