@@ -43,9 +43,8 @@ class Backlog:
 
     def has_room(self, queue: str) -> bool:
         """Return whether a receiver may get another message. `add` never turns a refusal into a permission."""
-        if count := self._by_queue[queue]:
-            return 2 * count < QUEUE_ROOM - self._total
-        return not self.is_type_full(queue)
+        count = self._by_queue[queue]
+        return not self.is_type_full(queue) and (not count or 2 * count < QUEUE_ROOM - self._total)
 
     def is_type_full(self, queue: str) -> bool:
         """Return whether no receiver of this one's type has room."""
