@@ -56,10 +56,17 @@ class TimeoutMachine(LoopMachine):
         for side in (self.optimized, self.plain):
             side.cancels[-age % len(side.cancels)]()
 
-    @rule(delay_s=DELAYS_S)
-    def finish_many_calls(self, delay_s: int) -> None:
-        """Cancel enough timers for the queue to compact its heap."""
-        self.call(lambda: [self.queue.add(self.loop.time() + delay_s, print, None)() for _ in range(200)])
+    @rule(delay_s=DELAYS_S, lasting_s=st.permutations(range(2, 8)))
+    def finish_many_calls(self, delay_s: int, lasting_s: list[int]) -> None:
+        """Cancel timers until the queue compacts its heap, and no longer: further ones would repair a broken order."""
+
+        def finish_calls() -> None:
+            size = -1
+            while size < (size := len(self.queue._heap)):
+                self.queue.add(self.loop.time() + delay_s, print, None)()
+
+        self.add(lasting_s, "return")
+        self.call(finish_calls)
 
     @rule()
     def close(self) -> None:
