@@ -12,6 +12,7 @@ from harness.seeded_bugs import BUGS, inject_bug
 
 def assert_finds(machine: Callable[[], RuleBasedStateMachine], bug: str, message: str) -> None:
     """Seed a bug, and require a failure that matches `message`. The counterexample is not shrunk."""
-    search = settings(max_examples=500, stateful_step_count=10, phases=[Phase.generate], report_multiple_bugs=False)
+    # Hypothesis also draws the source's constants, so any edit can change the examples. The limit leaves room for that.
+    search = settings(max_examples=2000, stateful_step_count=10, phases=[Phase.generate], report_multiple_bugs=False)
     with inject_bug(BUGS[bug]), pytest.raises(AssertionError, match=message):
         run_state_machine_as_test(seed(1)(partial(machine)), settings=search)  # type: ignore[arg-type]
