@@ -5,16 +5,18 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from decimal import Decimal
 from enum import StrEnum
-from typing import NamedTuple
+from typing import Annotated, NamedTuple
 from uuid import UUID, uuid4
 
 import msgspec
 import pytest
-from pydantic import BaseModel, Field, RootModel, create_model
+from pydantic import AfterValidator, BaseModel, Field, RootModel, create_model
 
 from callboard.host import Actor, MemoryStore, method, persistent
 from callboard.host.actor.definition import ActorType
 from callboard.host.serialization.encoding import decode_plain, encode_message
+from callboard.host.serialization.object_marks import ObjectMarks, apply_marks
+from callboard.host.serialization.paths import list_steps
 from callboard.testing import ActorTestCluster
 
 
@@ -232,3 +234,24 @@ async def test_similar_members_of_a_state_keep_their_own_unset_fields(edits):
         await cluster.client.actor(Box, "a").fill()
     async with ActorTestCluster([Box], store=store) as cluster:
         assert list_edits(await cluster.client.actor(Box, "a").read()) == list_edits(edits)
+
+
+class Tags(BaseModel, frozen=True):
+    add: tuple[int, ...] = ()
+    remove: tuple[int, ...] = ()
+
+
+def test_marks_that_break_no_ties_follow_the_order_of_iteration():
+    for tag in range(20):
+        loaded = {Tags(add=(tag,), remove=()), Tags(add=(), remove=(tag,))}
+        unset = [(("remove",) if each.add else ("add",), [(~rank,)]) for rank, each in enumerate(loaded)]
+        apply_marks(loaded, b"", ObjectMarks(unset=unset))  # as 2.0.0 stored them
+        assert list_edits(loaded) == list_edits({Tags(add=(tag,)), Tags(remove=(tag,))})
+
+
+def test_an_int_that_a_validator_returns_keeps_its_place_in_a_stored_set():
+    class Rounded(BaseModel, frozen=True):
+        value: Annotated[float, AfterValidator(round)]
+
+    steps = dict(zip(members := {Rounded(value=-1), Rounded(value=-2)}, list_steps(members), strict=True))
+    assert steps == {Rounded(value=-2): ~0, Rounded(value=-1): ~1}

@@ -40,6 +40,8 @@ class ObjectMarks(msgspec.Struct, omit_defaults=True):
     """All paths of each object that has several. The parts of such an object are listed too."""
     unset: list[tuple[tuple[str, ...], list[Path]]] = []
     """Names of fields, and the models in which these are unset."""
+    breaks_ties: bool = False
+    """Whether the paths order similar members of a set by value. Those of 2.0.0 do not."""
 
     def encode(self) -> bytes:
         """Return the encoding, which is empty if there is nothing to mark."""
@@ -58,7 +60,9 @@ def make_mark_collector(shape: Shape) -> Callable[[Any], bytes] | None:
 
     def collect_marks(value: Any) -> bytes:
         columns = list_columns(value, shape)
-        return ObjectMarks(_find_shared(columns) if shares else [], find_unset(columns) if has_models else []).encode()
+        shared, unset = _find_shared(columns) if shares else [], find_unset(columns) if has_models else []
+        has_sets = any(each.edges and issubclass(each.kind, set | frozenset) for each in columns)
+        return ObjectMarks(shared, unset, has_sets).encode()
 
     if shares or not has_optional_fields(shape.kind) or any(map(_has_models, shape.parts.values())):
         return collect_marks if shares or has_models else None
@@ -117,7 +121,7 @@ def _list_fields(kind: Any) -> frozenset[str]:
 
 def apply_marks(value: Any, payload: Payload, marks: ObjectMarks) -> Any:
     """Return the value that was decoded from `payload`, with its shared objects and unset fields."""
-    resolver = PathResolver(value)
+    resolver = PathResolver(value, marks.breaks_ties)
     if marks.shared:
         linker = _Linker(resolver, payload)
         groups = sorted(marks.shared, key=lambda paths: len(paths[0]))  # an outer link settles the inner ones
@@ -264,4 +268,5 @@ def follow_upgrade(marks: ObjectMarks, payload: Payload, upgrade: Callable[[Any]
             for new in follow(old):  # a field that `upgrade` has changed is set
                 kept = tuple(name for name in names if before.get((*old, name)) == after.get((*new, name)))
                 unset.append((kept, [new]))
-    return result, ObjectMarks([[new for old in paths for new in follow(old)] for paths in marks.shared], unset)
+    shared = [[new for old in paths for new in follow(old)] for paths in marks.shared]
+    return result, ObjectMarks(shared, unset, marks.breaks_ties)

@@ -213,19 +213,19 @@ def name_steps(kind: Any) -> dict[Step, str]:
     return {key: name for name, key in names.items()}
 
 
-def list_steps(collection: Any) -> Iterable[Step]:
+def list_steps(collection: Any, *, breaks_ties: bool = True) -> Iterable[Step]:
     """Return the step to each item, in the order of iteration."""
     if isinstance(collection, _SETS):
-        steps = {id(member): ~rank for rank, member in enumerate(_sort_members(collection))}
+        steps = {id(member): ~rank for rank, member in enumerate(_sort_members(collection, breaks_ties))}
         return [steps[id(member)] for member in collection]
     is_named = isinstance(collection, DICTS) and {*map(type, collection)} == {str}
     return collection if is_named else range(len(collection))
 
 
-def _sort_members(members: Collection[Any]) -> list[Any]:
+def _sort_members(members: Collection[Any], breaks_ties: bool) -> list[Any]:
     """Return a set's members in an order that its decoded copy has too. Stored paths depend on this order."""
     keys = {id(member): _spell(member) for member in members}
-    ordered = members if len({*keys.values()}) == len(keys) else sorted(members, key=identify)
+    ordered = members if not breaks_ties or len({*keys.values()}) == len(keys) else sorted(members, key=identify)
     return sorted(ordered, key=lambda member: keys[id(member)])
 
 
@@ -246,6 +246,9 @@ def _spell(value: Any) -> bytes:
 def _find_widened_fields(kind: Any) -> dict[str, Callable[[int], Any]]:
     """Return the fields of a model in which an int, as in `price: float = 0`, is loaded as another class."""
     parts = build_shape(kind).parts if pydantic_internals.is_model(kind) else {}
+    marks = (mark for part in parts.values() for each in part.walk(models=False) for mark in each.metadata)
+    if parts and (pydantic_internals.runs_own_code(kind) or any(hasattr(mark, "func") for mark in marks)):
+        return {}  # a validator may return an int on every load
     kinds = {name: part.kinds - {Union, NoneType} for name, part in parts.items()}
     return {name: wider for name, own in kinds.items() for wider in (float, Decimal) if own == {wider}}
 
@@ -276,6 +279,8 @@ class PathResolver:
     """
 
     root: Any
+    breaks_ties: bool = True
+    """False for the paths of 2.0.0, which left similar members of a set in their order of iteration."""
     _keys: dict[int, tuple[Any, dict[Any, Any]]] = Factory(dict)
     """A dict or set, and its keys by step. Without this, a lookup would take linear time."""
     _deferred: dict[int, dict[Path, dict[Step, Any]]] = Factory(lambda: defaultdict(dict))
@@ -351,6 +356,6 @@ class PathResolver:
                 names = zip(decode_plain(encode(list(outer))), outer, strict=True)  # as a plain form has them
                 keys = dict(enumerate(outer)) | {name: key for name, key in names if isinstance(name, str)}
             else:
-                keys = dict(zip(list_steps(outer), outer, strict=True))
+                keys = dict(zip(list_steps(outer, breaks_ties=self.breaks_ties), outer, strict=True))
             self._keys[id(outer)] = outer, keys
         return self._keys[id(outer)][1]

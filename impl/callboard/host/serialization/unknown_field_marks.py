@@ -33,7 +33,7 @@ class _SharedList(_Shared, list[Any]): ...
 
 def mark_foreign(plain: Any, value: Any, marks: ObjectMarks) -> None:
     """Mark the parts of `plain` that have marks, and that `value`, which was decoded from it, lacks."""
-    known, stored = PathResolver(value), PathResolver(plain)
+    known, stored = PathResolver(value, marks.breaks_ties), PathResolver(plain)
     for names, paths in marks.unset:
         for path in paths:
             model = known.get(path)
@@ -80,7 +80,7 @@ def collect_foreign(plain: Any, value: Any, shape: Shape, marks: ObjectMarks) ->
     grouped = defaultdict(list)
     for path, own in unset.items():
         grouped[tuple(sorted(own))].append(path)
-    return ObjectMarks(list(shared.values()), list(grouped.items()))
+    return ObjectMarks(list(shared.values()), list(grouped.items()), marks.breaks_ties)
 
 
 def _update(copy: Any, original: Any) -> None:
