@@ -5,7 +5,7 @@
 ; Each of these solvers prints "unsat" nine times:
 ;
 ;     z3 Placement.smt2
-;     cvc5 --incremental --enum-inst-interleave --full-saturate-quant Placement.smt2
+;     cvc5 --incremental --enum-inst-interleave --full-saturate-quant --term-db-mode=all Placement.smt2
 ;
 ; A test compares the actions with the steps that TLC takes. Fairness, and so Served, is not proved.
 

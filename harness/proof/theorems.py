@@ -212,6 +212,8 @@ def run_solver(solver: str) -> list[str]:
     searching = cvc5.Solver(cvc5.TermManager())
     for option in ("incremental", "enum-inst-interleave", "full-saturate-quant"):
         searching.setOption(option, "true")
+    searching.setOption("term-db-mode", "all")  # with only the relevant terms, the query for `Serve` does not finish
+    searching.setOption("tlimit-per", "120000")  # ms, after which a query counts as not proved
     parser = cvc5.InputParser(searching)
     parser.setFileInput(cvc5.InputLanguage.SMT_LIB_2_6, str(PAGE))
     replies = ""

@@ -11,7 +11,7 @@ from harness.modelcheck.graph import build_state_graph
 from harness.modelcheck.manifest import load_suite
 from harness.modelcheck.plan import make_config_task
 from harness.modelcheck.values import State
-from harness.proof.theorems import PAGE, TLA
+from harness.proof.theorems import PAGE, TLA, run_solver
 
 pytestmark = pytest.mark.slow
 
@@ -24,6 +24,10 @@ def run_z3(text: str) -> list[str]:
     """Run z3 on `text`, and return its result for each query."""
     command = [str(Path(sys.executable).with_name("z3")), "-in"]
     return subprocess.run(command, input=text, stdout=subprocess.PIPE, text=True, check=True).stdout.splitlines()
+
+
+def test_the_second_solver_finishes_the_proof() -> None:
+    assert run_solver("cvc5") == ["unsat"] * 9
 
 
 def test_proof_fails_if_grant_does_not_wait_for_earlier_owners() -> None:
