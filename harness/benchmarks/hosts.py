@@ -39,7 +39,7 @@ from callboard.core.hosts.leases import NEVER_MS
 from callboard.core.hosts.tables import changed_types, find_former_owners, patch
 from callboard.core.state.slot_records import SLOT_BITS_DEFAULT, SLOT_BITS_MAX, HandoffSettings, HostRecord
 from callboard.core.state.versions import Policy
-from callboard.host.placement.driver import HostRunner
+from callboard.placement.driver import HostRunner
 from callboard.protos import convert
 from callboard.protos.convert import decode_delta
 from callboard.protos.generated import host_pb2
@@ -140,8 +140,8 @@ def share_table_work() -> None:
 async def run_fleet(addresses: Sequence[str], part: int, hosts: int, churn: float) -> None:
     """Run `hosts` hosts. After a line arrives on stdin, replace `churn` of them per second."""
     # Every host would report the same stall or crash.
-    logging.getLogger("callboard.host.runtime.load.stalls").setLevel(logging.ERROR)
-    logging.getLogger("callboard.host.placement.driver").setLevel(logging.ERROR)
+    logging.getLogger("callboard.placement.stalls").setLevel(logging.ERROR)
+    logging.getLogger("callboard.placement.driver").setLevel(logging.ERROR)
     raise_descriptor_limit()
     share_table_work()
     gc.freeze()

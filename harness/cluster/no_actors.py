@@ -2,7 +2,7 @@
 
 from callboard.core.hosts.connection import ConnectionEffect
 from callboard.core.hosts.host_events import Drained, StopAdmitting
-from callboard.host.placement.driver import HostRunner
+from callboard.placement.driver import HostRunner
 
 
 class NoActors:

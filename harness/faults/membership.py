@@ -15,7 +15,7 @@ from attrs import Factory, define
 
 from callboard.core.state.slot_records import Cause
 from callboard.core.state.versions import Policy
-from callboard.host.placement.driver import HOST_STREAM
+from callboard.placement.driver import HOST_STREAM
 from callboard.protos.convert import PROTOCOL_VERSION
 from callboard.protos.generated import admin_pb2, host_pb2
 from callboard.transport import Code, StatusError, StreamCall, Transport

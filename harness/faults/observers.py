@@ -14,7 +14,7 @@ from typing import Any
 from callboard.core.hosts.tables import patch
 from callboard.core.state.table_view import TableError, empty_view
 from callboard.core.state.versions import Policy
-from callboard.host.placement.router import WATCH
+from callboard.placement.watch import WATCH
 from callboard.protos.convert import PROTOCOL_VERSION, decode_delta
 from callboard.protos.generated import host_pb2
 from callboard.transport import StatusError, Transport

@@ -12,7 +12,7 @@ from attrs import frozen
 
 from callboard.core.state.slot_records import HostRecord
 from callboard.core.state.versions import Policy
-from callboard.host.placement.driver import HostRunner
+from callboard.placement.driver import HostRunner
 from callboard.server.settings import HostServiceSettings
 from callboard.testing.simulated_cluster import HOST_PORT, NodeProcess, SimulatedCluster
 from callboard.testing.virtual_time import Processor, advance

@@ -27,9 +27,9 @@ from callboard.host import (
     StoreUnavailableError,
     owned,
 )
-from callboard.host.placement import driver
 from callboard.host.runtime.handoff import Handoff
 from callboard.host.stores.identity import StoreIdentity
+from callboard.placement import driver
 from callboard.protos import convert
 from callboard.protos.generated import admin_pb2, host_pb2
 from callboard.server.host_service import SERVICE

@@ -7,11 +7,11 @@ import pytest
 from attrs import evolve
 
 from callboard.host import Host, HostSettings, MemoryStore, Router, settings
-from callboard.host.common.validation import SettingError
 from callboard.host.settings import Endpoint, find_route
 from callboard.system import System
 from callboard.transport.identity import HostIdentity
 from callboard.util.addresses import TLS_VARIABLES
+from callboard.util.validation import SettingError
 from harness.cluster.certificates import CertificateAuthority, replica_identity
 from tests.support.cart import Cart
 from tests.support.replicas import callboard, memory_settings, run_replica

@@ -90,7 +90,7 @@ with host().in_thread() as router:
         """
 import logging
 signal.signal(signal.SIGTERM, lambda *_: print("noted"))
-logging.getLogger("callboard.host.placement.driver").addFilter(lambda _: os.kill(os.getpid(), signal.SIGTERM))
+logging.getLogger("callboard.placement.driver").addFilter(lambda _: os.kill(os.getpid(), signal.SIGTERM))
 host(cluster="127.0.0.1:1").in_thread().start()
 """,
         r"noted\nexit 0",

@@ -10,9 +10,9 @@ from click.testing import CliRunner
 
 from callboard.cli.main import main as cli
 from callboard.host import Host, HostRefusedError, HostSettings, HostTls, MemoryStore, Router, run
-from callboard.host.common.validation import SettingError
 from callboard.transport.identity import ClientIdentity, HostIdentity
 from callboard.transport.tls import TlsFileError
+from callboard.util.validation import SettingError
 from harness.cluster.certificates import CertificateAuthority, Name, replica_identity
 from tests.support.cart import Cart
 from tests.support.replicas import memory_settings, run_replica

@@ -9,8 +9,8 @@ import pytest
 from callboard.core.hosts import spreading
 from callboard.core.hosts.replicas import ReplicaAddresses
 from callboard.host import Host, MemoryStore, Router
-from callboard.host.common.quorum_probe import CONFIRM_PAUSE_MAX_S
-from callboard.host.placement.driver import HostRefusedError
+from callboard.placement.driver import HostRefusedError
+from callboard.placement.quorum_probe import CONFIRM_PAUSE_MAX_S
 from callboard.server.group import GroupView
 from callboard.server.leader.port_probes import AWAIT_PEERS_S
 from callboard.testing import ActorTestCluster

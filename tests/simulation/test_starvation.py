@@ -3,7 +3,7 @@
 import pytest
 
 from callboard.core.hosts import connection
-from callboard.host.common import quorum_probe
+from callboard.placement import quorum_probe
 from callboard.testing.virtual_time import run
 from harness.simulation.starvation import CALLBACK_MS, Recovery, starve
 

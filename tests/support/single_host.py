@@ -22,7 +22,7 @@ from callboard.core.state.table_view import HostEntry, make_view
 from callboard.core.state.versions import Policy
 from callboard.host import Actor, CallOptions, CallSettings, Host, HostSettings, MemoryStore, StateStore
 from callboard.host.common.limits import RuntimeLimits
-from callboard.host.placement.driver import HostRunner
+from callboard.placement.driver import HostRunner
 from callboard.system import System
 from callboard.testing.network import Network
 from callboard.testing.virtual_time import get_virtual_loop, settle

@@ -19,7 +19,7 @@ from callboard.host import (
     method,
     persistent,
 )
-from callboard.host.placement.router import TableWatch
+from callboard.placement.watch import TableWatch
 from callboard.protos.generated import admin_pb2
 from callboard.server.admin.service import SERVICE
 from callboard.testing import ActorTestCluster, settle
@@ -155,7 +155,11 @@ async def test_a_cluster_continues_after_all_replicas_died(caplog: pytest.LogCap
             await cluster.start_replica(name)
         await cluster.add_host()
         assert len({cluster.owner(Cart, str(number)) for number in range(50)}) == 3
-        lines = [record.getMessage() for record in caplog.records if record.name.startswith("callboard.host")]
+        lines = [
+            record.getMessage()
+            for record in caplog.records
+            if record.name.startswith(("callboard.host", "callboard.placement"))
+        ]
         prefixes = sorted(line.partition(":")[0] for line in lines)
         assert prefixes == [
             *["cannot get placement tables from any replica"],

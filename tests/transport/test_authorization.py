@@ -22,7 +22,7 @@ from callboard.core.hosts.messages import Hello
 from callboard.core.state.slot_records import HostRecord
 from callboard.core.state.versions import Policy
 from callboard.host import CallError, CallSettings, Host, HostSettings, HostTls, MemoryStore, Router
-from callboard.host.placement.driver import deregister
+from callboard.placement.driver import deregister
 from callboard.protos import convert
 from callboard.protos.generated import actors_pb2, admin_pb2, console_pb2, host_pb2, relays_pb2
 from callboard.server.leader_address import LeaderEndpoint

@@ -10,7 +10,7 @@
 (* Not modelled: time, digests, other clusters (ClusterIdentity), and the    *)
 (* order in which a router tries the replicas.                               *)
 (*                                                                           *)
-(* In the code: host/placement/router.py, server/hosts/watches.py.                     *)
+(* In the code: placement/watch.py, server/hosts/watches.py.                     *)
 EXTENDS Naturals
 
 CONSTANTS

@@ -11,7 +11,7 @@ from callboard.core.hosts.host_events import HeldGrant
 from callboard.core.hosts.leases import reply_timeout_ms
 from callboard.core.state.slot_records import PARTS_PER_MILLION, HostNamespace
 from callboard.core.state.versions import Policy
-from callboard.host.placement.router import WATCH_SILENCE_S
+from callboard.placement.watch import WATCH_SILENCE_S
 from harness.checkers.violation import PropertyViolation
 from harness.simulation.environment.hosts import HostProcess
 from harness.simulation.environment.sidecars import NAMESPACE, SERVICE, SETTINGS

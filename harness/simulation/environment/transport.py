@@ -9,7 +9,7 @@ from typing import Any
 from attrs import define, evolve, field
 
 from callboard import port_probe
-from callboard.host.placement.driver import HOST_STREAM
+from callboard.placement.driver import HOST_STREAM
 from callboard.protos.generated.host_pb2 import HostMessage
 from callboard.testing.network import CONNECTION_RESET, ClientEnd, Network
 from callboard.testing.simulated_cluster import OPERATOR

@@ -6,11 +6,11 @@ changing it.
 
 from callboard.core.hosts.host_events import HeldGrant
 from callboard.host.monitoring.probes import Prober
-from callboard.host.placement.driver import HostRunner
-from callboard.host.placement.membership import Membership
 from callboard.host.runtime.reminders.queue import ReminderQueue
 from callboard.host.runtime.runtime import Runtime
 from callboard.host.storage.cleaner import Cleaner
+from callboard.placement.driver import HostRunner
+from callboard.placement.membership import Membership
 
 
 class HostInternals:

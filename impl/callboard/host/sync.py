@@ -20,11 +20,11 @@ from callboard.host.client.proxy import BatchReader, check_stream
 from callboard.host.client.settings import CallSettings
 from callboard.host.common.errors import HostStoppedError, NotServedError, OutcomeUnknownError
 from callboard.host.common.invocation import CallOptions
-from callboard.host.common.validation import SettingError
-from callboard.host.placement.router import Router
-from callboard.host.settings import HostTls
+from callboard.host.router import Router
+from callboard.placement.settings import HostTls
 from callboard.util.forks import is_forked, mark_grpc_used
 from callboard.util.signals import Terminated, exit_at_sigterm, interrupt_on_sigterm
+from callboard.util.validation import SettingError
 
 HOSTING_PROCESS = "_CALLBOARD_HOSTING_PROCESS"
 """Environment variable that tells child processes the pid of a parent that runs a host in a thread."""

@@ -16,8 +16,8 @@ from attrs import define, evolve
 from callboard.core.hosts.connection import Connection, ConnectionEffect, ConnectionEvent
 from callboard.core.hosts.host_events import CancelTurns, HeldGrant
 from callboard.host.host import Host
-from callboard.host.placement.driver import HostRunner
-from callboard.host.placement.router import Router
+from callboard.host.router import Router
+from callboard.placement.driver import HostRunner
 from callboard.server.replica import Replica
 from callboard.testing.simulated_cluster import SimulatedCluster
 from callboard.testing.virtual_time import Process, advance, get_virtual_loop

@@ -14,7 +14,7 @@ from google.protobuf.message import Message
 
 from callboard.consensus.interface import Engine, Peer
 from callboard.host.host import Host
-from callboard.host.placement.router import Router
+from callboard.host.router import Router
 from callboard.protos.convert import MESSAGE_BYTES_MAX
 from callboard.server.replica import Replica
 from callboard.server.settings import HostServiceSettings, ServerSettings

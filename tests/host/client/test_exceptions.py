@@ -23,16 +23,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from callboard.host import Actor, ActorFailedError, BadCallError, DeactivationReason, method
-from callboard.host.common.remote_errors import (
-    CAUSES_MAX,
-    STATE_BYTES_MAX,
-    TEXT_BYTES_MAX,
-    TRACEBACK_CHARACTERS_MAX,
-    SerializedException,
-    sanitize_text,
-    serialize_exception,
-)
+from callboard.host.common.remote_errors import CAUSES_MAX, STATE_BYTES_MAX, SerializedException, serialize_exception
 from callboard.testing import ActorTestCluster
+from callboard.util.tracebacks import TEXT_BYTES_MAX, TRACEBACK_CHARACTERS_MAX, sanitize_text
 
 
 class SoldOutError(Exception):

@@ -13,10 +13,10 @@ from pydantic import BaseModel, RootModel, create_model, model_validator
 
 from callboard.host import Actor, ActorFailedError, ActorKey, entries, method, persistent
 from callboard.host.actor.state import Persistent
-from callboard.host.placement.membership import Membership
 from callboard.host.serialization import object_marks as marks
 from callboard.host.serialization.declaration import MARK, drop_marks
 from callboard.host.serialization.encoding import encode
+from callboard.placement.membership import Membership
 from callboard.testing import ActorTestCluster
 from tests.support.releases import declare, deploy, fill, read_after_move
 

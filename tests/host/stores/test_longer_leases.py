@@ -3,6 +3,7 @@
 import asyncio
 from contextlib import suppress
 from fractions import Fraction
+from functools import partial
 
 import pytest
 from attrs import evolve
@@ -20,8 +21,8 @@ from callboard.core.state.snapshot import encode_state
 from callboard.core.state.store_owners import FAILOVER, find_ownership
 from callboard.core.state.versions import Policy
 from callboard.host import MemoryStore, StoreOwnership, StoreUnavailableError
-from callboard.host.placement.driver import HostRefusedError, HostRunner
-from callboard.host.stores.ownership import record_lease, set_ownership
+from callboard.host.stores.ownership import StoreClaim, record_lease, set_ownership
+from callboard.placement.driver import HostRefusedError, HostRunner
 from callboard.protos.generated import admin_pb2
 from callboard.testing import ActorTestCluster
 from callboard.testing.cluster import NAMESPACE
@@ -91,14 +92,15 @@ async def test_restore_of_backup_with_shorter_lease_keeps_one_owner(kind: str) -
     stores = {"none": None, "memory": MemoryStore(), "durable": DurableStore()}
 
     async def start_host(name: str, store: MemoryStore | None) -> HostProtocol:
+        system = center._boot(name)
         runner = HostRunner(
             cluster=["p:50005"],
             namespace="default",
             policy=Policy.EXCLUSIVE,
             record=HostRecord(name, f"{name}:1", ("Cart",), "-", store_id="" if store is None else store.store_id),
             apply_effect=lambda _: None,
-            store=store,
-            system=center._boot(name),
+            create_claim=None if store is None else partial(StoreClaim, store, system.clock),
+            system=system,
         )
         await center.processes[name].start(runner.start())
         return runner.protocol

@@ -16,8 +16,7 @@ from callboard.cli.errors import RejectedError
 from callboard.cli.main import main
 from callboard.core.state.commands import CreateHostNamespace, CreateNamespace, DeleteNamespace
 from callboard.core.state.versions import Policy
-from callboard.host import Actor, MemoryStore, Router, method
-from callboard.host.placement import supervisor
+from callboard.host import Actor, MemoryStore, Router, method, supervisor
 from callboard.server.admin.changes import AdminChanges
 from callboard.server.replica import Replica
 from callboard.transport import Code, StatusError

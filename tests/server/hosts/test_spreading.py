@@ -8,7 +8,7 @@ from attrs import evolve
 
 from callboard.core.hosts import spreading
 from callboard.host import MemoryStore
-from callboard.host.common import quorum_probe
+from callboard.placement import quorum_probe
 from callboard.server import host_service
 from callboard.server.hosts.stream import HostStream
 from callboard.testing import ActorTestCluster, network

@@ -9,7 +9,7 @@ import sys
 from collections.abc import Iterable, Sequence
 from typing import Protocol
 
-from callboard.host.common.logs import get_logger
+from callboard.util.logs import get_logger
 
 log = get_logger(__name__)
 

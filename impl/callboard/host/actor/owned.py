@@ -8,8 +8,8 @@ from attrs import frozen
 
 from callboard.host.actor.base import Actor, ActorContext
 from callboard.host.common.invocation import CallOptions
-from callboard.host.common.validation import find_name_problem, find_number_problem
 from callboard.host.serialization.type_hints import get_signature
+from callboard.util.validation import find_name_problem, find_number_problem
 
 type KeyQuery = Callable[[], Awaitable[Iterable[str]] | Iterable[str]]
 

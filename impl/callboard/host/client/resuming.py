@@ -16,7 +16,7 @@ from callboard.host.common.errors import (
     StoreError,
     StoreLimitError,
 )
-from callboard.host.common.logs import get_logger
+from callboard.util.logs import get_logger
 
 log = get_logger(__name__)
 

@@ -1,12 +1,9 @@
-"""The library's own log: standard logging under `callboard.host`, so that the application decides what it prints."""
+"""Logs the problems of turns, without letting them flood the log."""
 
 import asyncio
-import datetime as dt
 import logging
 import traceback
 from collections import Counter, defaultdict
-from collections.abc import MutableMapping
-from typing import Any
 
 from attrs import define, field
 
@@ -20,10 +17,9 @@ from callboard.host.common.errors import (
     StoreUnavailableError,
     VersionConflictError,
 )
-from callboard.host.common.remote_errors import format_message, format_traceback, trim_traceback
+from callboard.host.common.remote_errors import format_message
 from callboard.util.log_throttle import LogThrottle, RejectionThrottle
-from callboard.util.stderr import write_stderr
-from callboard.util.text import indent_lines
+from callboard.util.logs import get_logger
 
 RECORDS_PER_MINUTE = 60
 CAUSES_PER_MINUTE = 120
@@ -31,58 +27,6 @@ CAUSES_PER_MINUTE = 120
 _NOT_BUGS = (StoreUnavailableError, BrokenActivationError, GrantLostError, StaleFenceError, VersionConflictError)
 
 
-class _FieldsLogger(logging.LoggerAdapter[logging.Logger]):
-    """Writes one line, `event: field=value ...`, and takes an exception under either of two names.
-
-    `exc_info` attaches it to the record. `traceback_of` appends its traceback as text instead, so that error trackers
-    cannot read the local variables of its frames.
-    """
-
-    def process(self, msg: str, kwargs: MutableMapping[str, Any]) -> tuple[str, MutableMapping[str, Any]]:
-        attached = kwargs.pop("exc_info", None)
-        quoted = kwargs.pop("traceback_of", None)
-        fields = " ".join(f"{name}={value!r}" for name, value in kwargs.items())
-        line = f"{msg}: {fields}" if fields else msg
-        if quoted is not None:
-            line += f"\n{indent_lines(format_traceback(quoted))}"
-        return line, {} if attached is None else {"exc_info": (type(attached), attached, trim_traceback(attached))}
-
-
-def get_logger(name: str) -> Any:
-    """Return a standard logger, wrapped to accept fields as keyword arguments."""
-    logger = logging.getLogger(name)
-    logger.addFilter(_format_exception)
-    return _FieldsLogger(logger, {})
-
-
-def _format_exception(record: logging.LogRecord) -> bool:
-    """Give every handler a traceback that is bounded and escaped. Formatters reuse `exc_text`."""
-    if record.exc_info and record.exc_info[1] is not None:
-        record.exc_text = indent_lines(format_traceback(record.exc_info[1]))
-    return True
-
-
-class _LastResort(logging.Handler):
-    """Prints warnings with a timestamp and level if the application has configured no handler.
-
-    Python's own last-resort handler prints the bare message and blocks on a full pipe.
-    """
-
-    def emit(self, record: logging.LogRecord) -> None:
-        logger: logging.Logger | None = logging.getLogger(record.name)
-        while logger is not None:
-            if any(handler is not self for handler in logger.handlers):
-                return
-            logger = logger.parent if logger.propagate else None
-        if logging.lastResort is not None:
-            at = dt.datetime.fromtimestamp(record.created, dt.UTC)
-            line = f"{at:%Y-%m-%dT%H:%M:%S}.{at.microsecond // 1000:03}Z {record.levelname} {record.getMessage()}"
-            stamped = logging.makeLogRecord(record.__dict__ | {"msg": line, "args": ()})
-            if not write_stderr(f"{self.format(stamped)}\n"):
-                logging.lastResort.handle(stamped)
-
-
-logging.getLogger("callboard").addHandler(_LastResort(logging.WARNING))
 log = get_logger(__name__)
 
 
@@ -195,21 +139,3 @@ def _find_retry_request(error: BaseException | None) -> RetryLaterError | None:
         requests = [_find_retry_request(each) for each in error.exceptions]
         return None if None in requests else requests[0]
     return error if isinstance(error, RetryLaterError) else None
-
-
-MISMATCHES_KEPT = 1000
-
-
-class MismatchLog:
-    """Logs once that an address leads to the wrong cluster or host, however often it is dialed."""
-
-    def __init__(self) -> None:
-        self._reasons: dict[str, str] = {}
-
-    def report(self, address: str, reason: str) -> None:
-        """Log the mismatch, unless it is the last one that was logged for this address."""
-        if self._reasons.pop(address, None) != reason:
-            get_logger(__name__).warning("connection reached the wrong process", address=address, reason=reason)
-        self._reasons[address] = reason
-        if len(self._reasons) > MISMATCHES_KEPT:
-            del self._reasons[next(iter(self._reasons))]

@@ -7,11 +7,11 @@ from callboard.core.state.slot_records import HostFault, describe_fault
 from callboard.host.client.pool import ConnectionPool
 from callboard.host.common.errors import StoreTakenError
 from callboard.host.common.limits import Stats
-from callboard.host.placement.membership import Membership
 from callboard.host.runtime.activations.activation import NAMED_MAX, Activation
-from callboard.host.runtime.load.stalls import Stalls, get_loop_stalls, list_recent_stalls
 from callboard.host.settings import Endpoint
 from callboard.host.stores.base import StateStore
+from callboard.placement.membership import Membership
+from callboard.placement.stalls import Stalls, get_loop_stalls, list_recent_stalls
 from callboard.protos.generated import actors_pb2
 from callboard.system import Clock
 from callboard.transport.identity import HostIdentity

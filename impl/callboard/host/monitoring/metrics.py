@@ -17,15 +17,16 @@ from prometheus_client.registry import Collector
 
 from callboard.core.state.slot_records import HostFault
 from callboard.host.common.limits import Stats
-from callboard.host.common.logs import get_logger
 from callboard.host.common.stats import CallStats
 from callboard.host.monitoring.health import Health
 from callboard.host.runtime.owned.supervisor import KeySupervisor
 from callboard.host.runtime.turns.blocks import TurnBlocks
-from callboard.host.settings import PORT_RETRY_S, parse_port_range
+from callboard.host.settings import PORT_RETRY_S
+from callboard.placement.settings import parse_port_range
 from callboard.transport.http import PROBES, HttpPort
 from callboard.transport.listener import AddressError, PortInUseError
 from callboard.transport.tls import CertificateReloader
+from callboard.util.logs import get_logger
 
 log = get_logger(__name__)
 

@@ -37,7 +37,6 @@ from callboard.core.hosts.messages import SlotRun
 from callboard.host.actor.base import DeactivationReason
 from callboard.host.actor.owned import KeyActor
 from callboard.host.common.limits import RuntimeLimits, Stats
-from callboard.host.common.logs import get_logger
 from callboard.host.runtime.activations.activation import NAMED_MAX, Activation, describe_turns
 from callboard.host.runtime.activations.grants import Placement, iter_slots
 from callboard.host.runtime.activations.sweeper import Sweeper
@@ -46,6 +45,7 @@ from callboard.host.runtime.calls.early_calls import EarlyCalls
 from callboard.host.runtime.reminders.scanner import ReminderScanner
 from callboard.host.runtime.turns.executor import TurnExecutor
 from callboard.system import Clock
+from callboard.util.logs import get_logger
 
 log = get_logger(__name__)
 

@@ -14,7 +14,6 @@ from typing import Any
 import msgspec
 
 from callboard.host.common import pydantic_internals
-from callboard.host.common.logs import get_logger
 from callboard.host.serialization.encoding import Payload, decode_plain, encode
 from callboard.host.serialization.paths import (
     MISSING,
@@ -29,6 +28,7 @@ from callboard.host.serialization.paths import (
     walk_plain,
 )
 from callboard.host.serialization.type_hints import Shape, list_init_variables
+from callboard.util.logs import get_logger
 
 log = get_logger(__name__)
 

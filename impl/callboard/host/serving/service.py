@@ -25,20 +25,12 @@ from callboard.host.common.errors import CallError, NotOwnerError, NotServedErro
 from callboard.host.common.exchange import compute_message_limit
 from callboard.host.common.invocation import NO_CHAIN, Chain, Invocation, encode_failure
 from callboard.host.common.limits import compute_reply_margin_ms, shorten_for_drift
-from callboard.host.common.logs import get_logger
 from callboard.host.monitoring.health import Health
-from callboard.host.placement.membership import Membership
 from callboard.host.runtime.calls.dispatcher import Dispatcher, PendingCall
 from callboard.host.serving.stream import ServedCall, ServerCallStream, create_reply_buffer
-from callboard.host.settings import (
-    CALLERS,
-    PORT_RETRY_S,
-    Endpoint,
-    HostSettings,
-    check_certificate,
-    may_call,
-    parse_port_range,
-)
+from callboard.host.settings import PORT_RETRY_S, Endpoint, HostSettings
+from callboard.placement.membership import Membership
+from callboard.placement.settings import CALLERS, check_certificate, may_call, parse_port_range
 from callboard.protos import convert
 from callboard.protos.generated.actors_pb2 import CallerMessage, Failure, InvokeRequest, PingRequest
 from callboard.system import Clock, System
@@ -48,6 +40,7 @@ from callboard.transport.listener import PortInUseError
 from callboard.transport.tls import CertificateReloader
 from callboard.util.changes import ChangeNotifier
 from callboard.util.log_throttle import LogThrottle
+from callboard.util.logs import get_logger
 from callboard.util.portability import descriptor_limit
 
 log = get_logger(__name__)

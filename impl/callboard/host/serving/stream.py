@@ -9,11 +9,11 @@ from attrs import Factory, define
 from google.protobuf.message import DecodeError
 
 from callboard.host.common.exchange import BATCH_BYTES, CALLS_MAX, MESSAGES_AHEAD
-from callboard.host.common.logs import get_logger
 from callboard.host.common.lost_hosts import LostHosts
 from callboard.host.common.results import Sink
 from callboard.protos.generated.actors_pb2 import CallerMessage, Failure, HostMessage, InvokeReply, InvokeRequest
 from callboard.transport import OK, Code, ServerCall, Status, StatusError
+from callboard.util.logs import get_logger
 from callboard.util.permits import Permits
 
 log = get_logger(__name__)

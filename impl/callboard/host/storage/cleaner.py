@@ -7,11 +7,11 @@ minutes, and then every hour. Two hosts may overlap, because `forget_unused` is 
 import asyncio
 from collections.abc import Awaitable, Callable
 
-from callboard.host.common.logs import get_logger
-from callboard.host.placement.membership import Membership
 from callboard.host.runtime.transactions.receipt_clock import ReceiptClock
 from callboard.host.stores.base import StateStore
+from callboard.placement.membership import Membership
 from callboard.system import Clock
+from callboard.util.logs import get_logger
 
 log = get_logger(__name__)
 

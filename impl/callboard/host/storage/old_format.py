@@ -13,11 +13,11 @@ from attrs import evolve
 
 from callboard.core.state.feature_levels import OBJECT_MARKS_LEVEL
 from callboard.host.actor.definition import ActorType
-from callboard.host.common.logs import get_logger
-from callboard.host.placement.membership import Membership
 from callboard.host.serialization.declaration import drop_marks, read_marks
 from callboard.host.serialization.paths import format_path
 from callboard.host.stores.base import ActorKey, Commit, StateStore
+from callboard.placement.membership import Membership
+from callboard.util.logs import get_logger
 
 log = get_logger(__name__)
 

@@ -3,10 +3,10 @@
 import sqlite3
 
 from callboard.core.state.slot_records import UNFENCED
-from callboard.host.common.logs import get_logger
 from callboard.host.stores.base import generate_store_id
 from callboard.host.stores.fencing import TOKEN_REQUIRED
 from callboard.host.stores.receipts import RESERVED_END, RESERVED_FIRST
+from callboard.util.logs import get_logger
 
 log = get_logger(__name__)
 

@@ -11,8 +11,8 @@ from callboard.host.execution.turn import Turn
 from callboard.host.runtime.load import watchdog
 from callboard.host.runtime.load.fair_queue import FairQueue
 from callboard.host.runtime.load.monitor import TurnMonitor
-from callboard.host.runtime.load.stalls import StallDetector, get_loop_stalls
 from callboard.host.runtime.load.usage import CpuMeter
+from callboard.placement.stalls import StallDetector, get_loop_stalls
 from callboard.system import System
 from callboard.util.timer_queue import TimerQueue
 from harness.cluster.processes import DEADLINE_S
@@ -34,7 +34,8 @@ async def test_a_stall_is_recorded_once_with_its_cause(
         SlowToFree(is_cyclic=cause == "gc")
         gc.collect(1)
 
-    monkeypatch.setattr("callboard.host.runtime.load.stalls.BLOCKED_MS", 100)
+    monkeypatch.setattr("callboard.placement.stalls.BLOCKED_MS", 100)
+    monkeypatch.setattr("callboard.host.runtime.load.turn_stalls.BLOCKED_MS", 100)
     monkeypatch.setattr("callboard.host.runtime.load.monitor.BLOCKING_MS", 100)
     system, turn = System(), Turn(ActorKey("default", "Cart", "a"), "add")
     detector, now_ms = StallDetector(system), system.clock.now_ms()

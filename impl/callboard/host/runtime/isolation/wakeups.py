@@ -11,9 +11,9 @@ from attrs import define, field
 
 from callboard.host.actor.state import PersistentAttribute
 from callboard.host.common.errors import OutcomeUnknownError
-from callboard.host.common.logs import get_logger
 from callboard.host.execution.turn import Turn
 from callboard.host.runtime.isolation.frames import is_application_frame, walk_frames
+from callboard.util.logs import get_logger
 
 log = get_logger(__name__)
 

@@ -7,9 +7,9 @@ from collections import Counter
 from callboard.core.state.slot_records import slot_of
 from callboard.host.actor.owned import KeyQuery, collect_keys
 from callboard.host.common.errors import StoreError, StoreUnavailableError
-from callboard.host.common.logs import get_logger
 from callboard.host.stores.base import ActorKey
 from callboard.host.stores.checks import check_key
+from callboard.util.logs import get_logger
 
 log = get_logger(__name__)
 

@@ -10,13 +10,13 @@ from contextlib import suppress
 from callboard.host.actor.base import DeactivationReason
 from callboard.host.actor.owned import OwnedFunction, OwnedKey
 from callboard.host.common.limits import RuntimeLimits
-from callboard.host.common.logs import get_logger
 from callboard.host.runtime.activations.activation import Activation
 from callboard.host.runtime.activations.grants import GrantChecks
 from callboard.host.runtime.owned.crashes import STABLE_MS, CrashBackoff
 from callboard.host.runtime.turns.executor import TurnExecutor
 from callboard.host.stores.base import ActorKey, StateStore
 from callboard.system import System
+from callboard.util.logs import get_logger
 from callboard.util.permits import Permits
 
 log = get_logger(__name__)

@@ -21,7 +21,6 @@ from callboard.host.common.errors import (
     StoreUnavailableError,
 )
 from callboard.host.common.limits import ReminderSettings
-from callboard.host.common.logs import get_logger
 from callboard.host.runtime.activations.activation import Activation
 from callboard.host.runtime.reminders.backlog import Backlog
 from callboard.host.runtime.reminders.fast_clocks import FastClockSearch
@@ -35,6 +34,7 @@ from callboard.host.stores.delayed import NEVER, PAGE, PARKED, SCHEDULED
 from callboard.host.stores.entries import EntryRange
 from callboard.host.stores.scan import list_actor_reminders
 from callboard.util.log_throttle import LogThrottle
+from callboard.util.logs import get_logger
 
 log = get_logger(__name__)
 

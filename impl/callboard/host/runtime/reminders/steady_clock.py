@@ -9,8 +9,8 @@ from collections.abc import Callable
 
 from attrs import define, field
 
-from callboard.host.common.logs import get_logger
 from callboard.system import Clock
+from callboard.util.logs import get_logger
 
 log = get_logger(__name__)
 

@@ -2,9 +2,9 @@
 
 from attrs import frozen
 
-from callboard.host.common.validation import find_number_problem
 from callboard.host.runtime.reminders.cron import compute_next_time_ms
 from callboard.host.stores.base import Reminder
+from callboard.util.validation import find_number_problem
 
 
 @frozen

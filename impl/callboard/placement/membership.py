@@ -17,15 +17,14 @@ from callboard.core.state.slot_records import HostRecord
 from callboard.core.state.table_view import TableView
 from callboard.core.state.tracing import TraceSink
 from callboard.core.state.versions import Policy
-from callboard.host.client.invoker import NOT_STARTED
-from callboard.host.common.logs import get_logger
-from callboard.host.placement.driver import HostRunner
-from callboard.host.placement.router import WATCH_SILENCE_S, TableWatch
-from callboard.host.stores.base import StateStore
+from callboard.placement.claim import ClaimFactory
+from callboard.placement.driver import HostRunner
+from callboard.placement.watch import NOT_STARTED, WATCH_SILENCE_S, TableWatch
 from callboard.protos.generated import host_pb2
 from callboard.system import System
 from callboard.transport.tls import CertificateReloader
 from callboard.util.changes import ChangeNotifier
+from callboard.util.logs import get_logger
 
 log = get_logger(__name__)
 
@@ -35,6 +34,7 @@ class Membership:
     """Keeps a host in its namespace. It is the client's `TableSource` and the runtime's `Placement`.
 
     Args:
+        create_claim: Connects the membership to the host's state store, if it has one.
         watch: Supplies tables while the host is not a member.
         apply_effect: Receives the effects of the placement protocol.
         load: Returns the load to report with each lease renewal.
@@ -44,7 +44,7 @@ class Membership:
     _namespace: str
     _policy: Policy
     _cluster: Sequence[str]
-    _store: StateStore
+    _create_claim: ClaimFactory | None
     _certificates: CertificateReloader | None
     _system: System
     _watch: TableWatch
@@ -88,7 +88,7 @@ class Membership:
             record=record,
             apply_effect=self._apply_effect,
             load=self._load,
-            store=self._store,
+            create_claim=self._create_claim,
             certificates=self._certificates,
             system=self._system,
             trace=trace,

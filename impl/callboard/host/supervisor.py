@@ -13,9 +13,9 @@ from pathlib import Path
 import msgspec
 
 from callboard.core.hosts.messages import Hello
-from callboard.host.common.logs import get_logger
 from callboard.protos import convert
 from callboard.transport.tls import TlsFiles
+from callboard.util.logs import get_logger
 
 log = get_logger(__name__)
 

@@ -1,7 +1,7 @@
 """The I/O layer for `Connection`, the state machine that maintains a host's membership.
 
 `Connection` (in core) decides which replica to dial, when to switch, and what to send. This module feeds it time and
-messages, opens the streams, and forwards actor effects to the host. `StoreClaim` accesses the state store for it.
+messages, opens the streams, and forwards the other effects to the host. A `Claim` accesses the state store for it.
 """
 
 import asyncio
@@ -44,16 +44,13 @@ from callboard.core.hosts.host_events import (
 )
 from callboard.core.hosts.messages import NO_INCARNATION, RECORD_BYTES_MAX, Hello, Tick, split_renewal
 from callboard.core.hosts.replicas import ReplicaAddresses
-from callboard.core.hosts.store_copies import TEXT_LENGTH_MAX
-from callboard.core.state.feature_levels import STORE_PROGRESS_LEVEL
 from callboard.core.state.slot_records import HostRecord
 from callboard.core.state.tracing import TraceSink
 from callboard.core.state.versions import Policy
-from callboard.host.common.logs import MismatchLog, get_logger
-from callboard.host.common.quorum_probe import AddressLearner, find_replica
-from callboard.host.runtime.load.stalls import StallDetector
-from callboard.host.stores.base import StateStore
-from callboard.host.stores.ownership import StoreClaim, check_ownership
+from callboard.placement.claim import Claim, ClaimFactory
+from callboard.placement.mismatches import MismatchLog
+from callboard.placement.quorum_probe import AddressLearner, find_replica
+from callboard.placement.stalls import StallDetector
 from callboard.protos import convert
 from callboard.protos.generated import host_pb2
 from callboard.system import System
@@ -62,6 +59,7 @@ from callboard.transport.tls import CertificateReloader
 from callboard.util.addresses import add_advice
 from callboard.util.changes import ChangeNotifier
 from callboard.util.log_throttle import LogThrottle
+from callboard.util.logs import get_logger
 from callboard.util.tick_timer import TickTimer
 
 log = get_logger(__name__)
@@ -92,7 +90,7 @@ class HostRunner:
         record: HostRecord,
         apply_effect: Callable[[ConnectionEffect], None],
         load: Callable[[], host_pb2.Load] = host_pb2.Load,
-        store: StateStore | None = None,
+        create_claim: ClaimFactory | None = None,
         certificates: CertificateReloader | None = None,
         system: System | None = None,
         trace: TraceSink | None = None,
@@ -108,7 +106,7 @@ class HostRunner:
             record: The host's description.
             apply_effect: Receives all effects, in order, except those on streams. It may call `handle`.
             load: Returns the load report for operators.
-            store: The state store whose ownership to check.
+            create_claim: Connects the membership to the host's state store, if it has one.
             certificates: Credentials for mutual TLS.
             system: The clock, transport and randomness.
             trace: Receives protocol trace events.
@@ -130,8 +128,7 @@ class HostRunner:
         """Whether the last welcome came from `callboard dev`."""
         self.feature_level = 0
         """The highest feature level that a welcome has announced."""
-        self.store = StoreClaim(store, self.connection, self.handle, self._system.clock)
-        self._reported_turns = 0
+        self.store = Claim() if create_claim is None else create_claim(self.connection, self.handle)
         self._events = deque[ConnectionEvent]()
         """The event being handled, followed by those that arrived meanwhile."""
         self._changes = ChangeNotifier()
@@ -298,7 +295,8 @@ class HostRunner:
                 self._end_stream(reason)
                 return
             case Welcomed():
-                self._has_joined, self.store.is_lost = True, False
+                self._has_joined = True
+                self.store.record_welcome()
                 self._record_contact()
             case LeaseRenewed() if self.no_contact:
                 self._record_contact()
@@ -329,9 +327,7 @@ class HostRunner:
             elif isinstance(effect, SendHello):
                 hello = messages[0].hello
                 hello.addresses_given = self.connection.replicas.given_count
-                with suppress(TypeError, ValueError):  # the load report names this problem
-                    self.store.identity.report(hello.store, self.protocol.settings.lease_ms)
-                    hello.store.location = hello.store.location[:TEXT_LENGTH_MAX]
+                self.store.add_to_hello(hello)
         try:
             self._outgoing.put_nowait(messages)
         except asyncio.QueueFull:
@@ -352,10 +348,7 @@ class HostRunner:
 
     def _build_load(self) -> host_pb2.Load:
         load = self._load()
-        if self.feature_level >= STORE_PROGRESS_LEVEL and self.protocol.policy is Policy.EXCLUSIVE:
-            self.store.identity.may_have_written |= load.actors > 0 or load.turns != self._reported_turns
-            self._reported_turns = load.turns
-        self.store.identity.report(load.store, self.protocol.settings.lease_ms)
+        self.store.add_to_load(load, self.feature_level)
         if (size := load.ByteSize()) > RECORD_BYTES_MAX:  # the replica would close the stream
             raise ValueError(f"the load report has {size} bytes; the limit is {RECORD_BYTES_MAX}")
         return load
@@ -392,7 +385,7 @@ class HostRunner:
                     if message.HasField("replicas"):
                         self._learner.learn(convert.decode_replicas(message.replicas), self.protocol.view)
                     if isinstance(event, WelcomeReceived):
-                        check_ownership(event.welcome, self._system.clock.wall_ms())
+                        self.store.check(event.welcome)
                 except ValueError as error:
                     return Disconnected(dial.connection, f"the replica sent an invalid message: {error}")
                 if mismatch := self._check_cluster(dial, message):
@@ -408,10 +401,7 @@ class HostRunner:
                     self.handle(Redirected(dial.connection, message.redirect))
             return Disconnected(dial.connection, "the replica ended the stream")
         except StatusError as error:
-            # A host that has lost its store stays up, not ready, so that `take-store` alone brings it back.
-            awaits_store = error.code is Code.FAILED_PRECONDITION and (
-                self.store.is_lost or await self.store.has_changed(ownership)
-            )
+            awaits_store = error.code is Code.FAILED_PRECONDITION and await self.store.may_recover(ownership)
             is_rejection = error.code in FINAL and not awaits_store
             return Disconnected(dial.connection, error.text, is_rejection, error.sent, error.status.addresses)
         finally:

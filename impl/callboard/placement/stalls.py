@@ -10,11 +10,10 @@ from weakref import WeakKeyDictionary
 from attrs import define, field, frozen
 
 from callboard.core.hosts.leases import BLOCKED_MS
-from callboard.host.common.logs import get_logger
-from callboard.host.execution.turn import Turn
 from callboard.system import Clock, System, SystemClock
 from callboard.util.gc_pauses import measure_gc_ms, track_gc_pauses
 from callboard.util.log_throttle import RejectionThrottle
+from callboard.util.logs import get_logger
 
 log = get_logger(__name__)
 
@@ -82,22 +81,9 @@ def list_recent_stalls(now_ms: int) -> list[Stall]:
     return [each for each in get_loop_stalls().newest if 0 <= now_ms - each.ended_ms < STALLS_KEPT_MS]
 
 
-def _is_gc_pause(clock: Clock, stall_ms: int) -> bool:
+def is_gc_pause(clock: Clock, stall_ms: int) -> bool:
     """Return whether garbage collection took most of the stall that just ended. It takes no virtual time."""
     return isinstance(clock, SystemClock) and measure_gc_ms(stall_ms) > stall_ms / 2
-
-
-def record_turn_stall(turn: Turn, clock: Clock, stall_ms: int) -> None:
-    """Log and record that a step of a turn has just held the event loop."""
-    stalls = get_loop_stalls()
-    method = f"{turn.key.actor_type}.{turn.method}"
-    if not _is_gc_pause(clock, stall_ms):
-        stalls.warn_of_blocking("a turn", method, turn=turn.name, ms=stall_ms)
-        if stall_ms >= BLOCKED_MS:
-            stalls.add(Stall(turn.stepped_ms, stall_ms, "turn", method))
-    elif stall_ms >= BLOCKED_MS:
-        stalls.add(Stall(turn.stepped_ms, stall_ms, "gc"))
-        log.warning("the event loop stalled", during=turn.name, ms=stall_ms, cause=CAUSES["gc"])
 
 
 class StallDetector:
@@ -128,7 +114,7 @@ class StallDetector:
             return
         used_ms = min(late_ms, max(0.0, used_ms - self._usual_share * (due_ms - before_ms)))
         cause = "computing" if used_ms >= COMPUTING_SHARE * late_ms else "paused"
-        if _is_gc_pause(self._system.clock, late_ms):
+        if is_gc_pause(self._system.clock, late_ms):
             cause = "gc"
         stalls.add(Stall(now_ms, late_ms, cause, cpu_ms=round(used_ms)))
         log.warning(

@@ -3,7 +3,7 @@
 import pytest
 
 from callboard.host import HostSettings
-from callboard.host.common.validation import NAME_BYTES_MAX, SettingError, find_name_problem
+from callboard.util.validation import NAME_BYTES_MAX, SettingError, find_name_problem
 
 
 def test_empty_and_overlong_names_are_rejected() -> None:
