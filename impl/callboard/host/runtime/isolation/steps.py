@@ -13,6 +13,7 @@ from typing import Any, override
 
 from attrs import define
 
+from callboard.host.common.frame_marks import Mark, mark
 from callboard.host.execution.scope import get_own_scope
 from callboard.host.execution.turn import StepWatch, Turn, get_current_turn
 from callboard.host.runtime.isolation.frames import find_generator
@@ -21,6 +22,7 @@ from callboard.host.runtime.isolation.watches import TaskWatch
 type Work = Coroutine[Any, Any, Any]
 
 
+@mark(Mark.CALLS_ACTOR)
 def run_step(owner: Any, wrap: Callable[[Any, Any], Any] | None, resume: Callable[..., Any], *arguments: Any) -> Any:
     """Return `resume(*arguments)`, which runs one step.
 
@@ -102,6 +104,7 @@ class WatchedCoroutine(Coroutine[Any, Any, Any]):
         self.watch = watch
 
     @override
+    @mark(Mark.CALLS_ACTOR)
     def send(self, value: Any) -> Any:
         return self._work.send(value) if self.watch.is_harmless else run_step(self, None, self._work.send, value)
 

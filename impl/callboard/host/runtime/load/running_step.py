@@ -7,12 +7,9 @@ from typing import Any
 
 from attrs import frozen
 
+from callboard.host.common.frame_marks import Mark, has_mark
 from callboard.host.execution.turn import Turn
 from callboard.host.runtime.load.requests import Request
-
-_TIME_STEPS = "TurnMonitor.time_steps"
-_SUBMIT = "Dispatcher.submit"
-"""It runs the application's validators of a call's arguments, before the call has a turn."""
 
 
 @frozen
@@ -40,16 +37,11 @@ class Step:
 
 def find_step(frame: types.FrameType) -> Step | None:
     """Return the step within which a frame runs, if any. It is read from the stack, so that steps pay nothing."""
-    stack = (each for each, _ in traceback.walk_stack(frame))
-    own = next((each for each in stack if each.f_code.co_qualname in (_TIME_STEPS, _SUBMIT)), None)
-    if own is not None and own.f_code.co_qualname == _SUBMIT:
-        step: Step | None = own.f_locals["self"].find_validation(own)
-        return step
-    if own is None or "began_ms" not in (found := own.f_locals):  # the generator is only being started
-        return None
-    return Step(
-        found["turn"], found["began_ms"], found["work"].cr_code, own, found["self"].on_interrupt, found["origin"]
-    )
+    for each, _ in traceback.walk_stack(frame):
+        if has_mark(each, Mark.RUNS_STEP):
+            step: Step | None = each.f_locals["self"].find_step(each)
+            return step
+    return None
 
 
 def is_like_interrupted(work: Any, turn: Turn) -> bool:
