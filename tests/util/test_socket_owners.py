@@ -8,9 +8,22 @@ from contextlib import ExitStack
 
 import pytest
 
-from callboard.util.socket_owners import find_owner
+from callboard.util.socket_owners import Owner, find_owner
+from tests.support.sock_diag import remove_sock_diag
 
 OTHER_USER = 61_001
+
+
+@pytest.fixture(autouse=True, params=["sock_diag", "no netlink", "no tcp_diag"])
+def kernel(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    if request.param == "no netlink":
+        remove_sock_diag(monkeypatch)
+    elif request.param == "no tcp_diag":  # the kernel then answers as for a protocol that it does not know
+        monkeypatch.setattr(socket, "IPPROTO_TCP", 253)
+
+
+def get_owner(client: socket.socket) -> Owner:
+    return Owner(os.geteuid(), os.fstat(client.fileno()).st_ino)
 
 
 @pytest.fixture
@@ -29,7 +42,7 @@ def listen(sockets: ExitStack, host: str = "127.0.0.1", port: int = 0) -> tuple[
 def test_an_open_socket_has_an_owner(dialed: str, listen_host: str, sockets: ExitStack) -> None:
     _, port = listen(sockets)
     client = sockets.enter_context(socket.create_connection((dialed, port)))
-    assert find_owner(("127.0.0.1", client.getsockname()[1]), (listen_host, port)) == os.geteuid()
+    assert find_owner(("127.0.0.1", client.getsockname()[1]), (listen_host, port)) == get_owner(client)
 
 
 def test_an_ipv6_socket_has_an_owner(sockets: ExitStack) -> None:
@@ -38,7 +51,7 @@ def test_an_ipv6_socket_has_an_owner(sockets: ExitStack) -> None:
     except OSError:
         pytest.skip("needs IPv6")
     client = sockets.enter_context(socket.create_connection(server))
-    assert find_owner(client.getsockname()[:2], server) == os.geteuid()
+    assert find_owner(client.getsockname()[:2], server) == get_owner(client)
 
 
 @pytest.mark.parametrize("listen_host", ["127.0.0.1", ""])
@@ -69,4 +82,5 @@ def test_clients_with_the_same_port_are_not_confused(sockets: ExitStack) -> None
         client.bind(address)
         client.connect(server)
         address = client.getsockname()
-    assert [find_owner(address, server) for server in (first, second, ("", first[1]))] == [0, OTHER_USER, None]
+    owners = [find_owner(address, server) for server in (first, second, ("", first[1]))]
+    assert [each and each.uid for each in owners] == [0, OTHER_USER, None]

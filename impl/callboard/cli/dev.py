@@ -40,6 +40,12 @@ CONSOLE_PORT = 8080
     help="Upgrade the data directory to this feature level. Releases that lack it can then no longer use the "
     "directory.  [default: the latest for an unused directory, otherwise unchanged]",
 )
+@click.option(
+    "--all-users",
+    is_flag=True,
+    help="Admit every user of this machine, and not only you and root. Use this where the kernel does not say who a "
+    "client is.",
+)
 @make_command_argument(required=False)
 @click.pass_context
 def dev(
@@ -49,6 +55,7 @@ def dev(
     console_port: int | None,
     data_dir: Path | None,
     feature_level: int | None,
+    all_users: bool,
     command: tuple[str, ...],
 ) -> None:
     """Run a local development server.
@@ -82,7 +89,7 @@ def dev(
     echo(f"callboard {__version__} is starting a server {where}{then}", err=bool(command))
     from callboard.cli.dev_server import serve
 
-    context.exit(serve(port, console_port, data_dir, feature_level, command))
+    context.exit(serve(port, console_port, data_dir, feature_level, command, all_users=all_users))
 
 
 def _find_state_home() -> Path:
