@@ -227,7 +227,7 @@ class _ServerCall:
         elif service.gate is not None:
             address = self._context.peer().partition(":")[2]  # of ipv4:127.0.0.1:1234 or ipv6:%5B::1%5D:1234
             if refusal := await service.gate.check(parse_host_port(unquote(address)), self._server):
-                raise StatusError(Code.PERMISSION_DENIED, refusal)
+                raise StatusError(Code.UNAVAILABLE if refusal.is_temporary else Code.PERMISSION_DENIED, refusal.text)
 
     async def read(self) -> bytes | None:
         message = await self._context.read()

@@ -17,6 +17,7 @@ from callboard.host.actor.envelopes import MESSAGE_ID, take_envelope
 from callboard.host.actor.forwarding import forward_unknown_fields, retain_unknown_fields
 from callboard.host.common import pydantic_internals
 from callboard.host.common.errors import BadCallError, ResultError
+from callboard.host.common.frame_marks import Mark, mark
 from callboard.host.common.idempotency import KEY_ARGUMENT, Repeats, decode_key, decode_parts
 from callboard.host.common.invocation import PAYLOAD_BYTES_MAX
 from callboard.host.serialization.encoding import encode, format_error
@@ -197,6 +198,7 @@ class Method:
     def _list_parameters(self) -> list[inspect.Parameter]:
         return list(self.signature.parameters.values())[1:]
 
+    @mark(Mark.CHECKS_VALUE)
     def encode_arguments(
         self, arguments: tuple[Any, ...], keywords: dict[str, Any], bytes_max: int | None = None
     ) -> bytes:
@@ -267,6 +269,7 @@ class Method:
         return values
 
     # @spec: tla/stores/Receipts.tla::Reject
+    @mark(Mark.CHECKS_VALUE)
     def decode_arguments(self, payload: bytes) -> dict[str, Any]:
         """Decode a call's arguments, or raise BadCallError if they do not match the annotations."""
         name = message = key = None
@@ -313,6 +316,7 @@ class Method:
             return "returns a value, which nobody would receive: declare it with `-> None`"
         return None
 
+    @mark(Mark.CHECKS_VALUE)
     def encode_result(self, result: Any, bytes_max: int = PAYLOAD_BYTES_MAX) -> bytes:
         """Encode a result, or raise ResultError if it does not match the annotation or exceeds `bytes_max`."""
         try:
@@ -337,6 +341,7 @@ class Method:
             raise self._make_result_error(error) from error
         return payload
 
+    @mark(Mark.CHECKS_VALUE)
     def decode_result(self, payload: bytes) -> Any:
         """Decode a result, or raise ResultError if it does not match the annotation."""
         try:

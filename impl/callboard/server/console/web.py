@@ -92,11 +92,12 @@ class ConsoleWeb:
         return identify_operator(peer) if may_change else ""
 
     async def _admit(self, request: web.Request) -> None:
-        """Raise HTTPForbidden if the client may not use the console."""
+        """Raise an HTTP error if the client may not use the console."""
         if self._gate is not None:
             client, server = (request.get_extra_info(name) for name in ("peername", "sockname"))
             if refusal := await self._gate.check(client, server):
-                raise web.HTTPForbidden(text=f"{refusal}\n")
+                kind = web.HTTPServiceUnavailable if refusal.is_temporary else web.HTTPForbidden
+                raise kind(text=f"{refusal.text}\n")
         self._check_host(request)
 
     def _check_host(self, request: web.Request) -> None:
