@@ -237,7 +237,8 @@ class HostService:
         except ValueError as error:
             return Status(Code.INVALID_ARGUMENT, str(error))
         if problem := self._find_address_problem(hello):
-            advice = "use no loopback address in CALLBOARD_ADDRESS, `listen` or `advertise`"
+            options = "--advertise" if hello.host.shards else "CALLBOARD_ADDRESS, `listen` or `advertise`"
+            advice = f"use no loopback address in {options}"
             return Status(Code.FAILED_PRECONDITION, f"{problem}, and this cluster spans machines: {advice}")
         if call.peer is None:
             return None
@@ -312,7 +313,7 @@ class HostService:
             return Status(Code.ABORTED, mismatch)  # this replica has learned its id since the stream began
         leader_epoch, leader = self._epochs.current, self._group.leader_id()
         if leader_epoch is not None and not leader_epoch.closed:
-            runner = await _get_runner(leader_epoch, hello.namespace)
+            runner = await _get_runner(leader_epoch, hello)
             if isinstance(runner, LeaderRunner):
                 return LocalRoute(runner, to_host)
             if runner is None:
@@ -383,7 +384,7 @@ class HostService:
         """Serve the host streams that another replica holds and relays."""
         return await serve_relay(call, self._get_relay_runner, self._settings.streams_max)
 
-    async def _get_relay_runner(self, cluster_id: str, namespace: str) -> LeaderRunner | Status:
+    async def _get_relay_runner(self, cluster_id: str, hello: host_pb2.Hello) -> LeaderRunner | Status:
         if mismatch := self._group.find_cluster_mismatch(cluster_id):
             return Status(Code.UNAVAILABLE, mismatch)  # the relay logs it, and keeps its hosts for the next leader
         # Relays learn of an election before the epoch begins. A rejection would make each of their streams retry.
@@ -392,7 +393,7 @@ class HostService:
         leader_epoch = self._epochs.current
         if leader_epoch is None or leader_epoch.closed:
             return Status(Code.UNAVAILABLE, f"{self._group.replica_id} is not the leader")
-        return await _get_runner(leader_epoch, namespace) or Status(Code.UNAVAILABLE, "the epoch ended")
+        return await _get_runner(leader_epoch, hello) or Status(Code.UNAVAILABLE, "the epoch ended")
 
     # -- tables for others -------------------------------------------------------------------------------
 
@@ -451,13 +452,13 @@ class HostService:
         return state.host_namespaces[name]
 
 
-async def _get_runner(leader_epoch: LeaderEpoch, namespace: str) -> LeaderRunner | Status | None:
+async def _get_runner(leader_epoch: LeaderEpoch, hello: host_pb2.Hello) -> LeaderRunner | Status | None:
     """Return the namespace's runner, a rejection, or None if the caller should retry."""
     try:
-        runner = await leader_epoch.leader_runner(namespace)
+        runner = await leader_epoch.leader_runner(hello.namespace, hello.host.shards)
     except NamespaceRejectedError as error:
         return Status(Code.FAILED_PRECONDITION, str(error))
     except ProposalError as error:
-        log.info("a namespace could not be created yet", namespace=namespace, reason=str(error))
+        log.info("a namespace could not be created yet", namespace=hello.namespace, reason=str(error))
         return None
     return None if leader_epoch.closed else runner

@@ -14,7 +14,8 @@ from typing import NamedTuple
 
 from attrs import define, field, frozen
 
-from callboard.core.state.slot_records import NOBODY, HostNamespace, SlotTable
+from callboard.core.state.slot_assignment import empty_table
+from callboard.core.state.slot_records import HostNamespace, SlotTable
 from callboard.core.state.table_view import (
     HostEntry,
     TableError,
@@ -53,6 +54,7 @@ class TableDelta:
         hosts_gone: Removed incarnations, sorted.
         types_gone: Actor types that no longer have a table, sorted.
         digest: The digest of the resulting view.
+        shards: As in `TableView`.
     """
 
     from_version: int
@@ -63,6 +65,7 @@ class TableDelta:
     changes: tuple[TypeChanges, ...] = ()
     types_gone: tuple[str, ...] = ()
     digest: bytes = b""
+    shards: int = 0
 
     @property
     def is_snapshot(self) -> bool:
@@ -72,12 +75,12 @@ class TableDelta:
 
 def diff(before: TableView | None, after: TableView) -> TableDelta:
     """Return the difference from `before` to `after`, which is newer; a snapshot if `before` is None."""
-    origin = before if before is not None else empty_view(after.slot_bits)
+    origin = before if before is not None else empty_view(after.slot_bits, after.shards)
     hosts = tuple(entry for key, entry in after.hosts.items() if origin.hosts.get(key) != entry)
     gone = tuple(key for key in origin.hosts if key not in after.hosts)
     ranges_of: dict[tuple[int, int], tuple[SlotRange, ...]] = {}
     groups: dict[tuple[bool, tuple[SlotRange, ...]], list[str]] = {}
-    blank = _make_blank_table(after.slot_bits)
+    blank = empty_table(after.slots)
     for kind, table in after.tables.items():
         old = origin.tables.get(kind, blank)
         key = (id(old), id(table))
@@ -94,6 +97,7 @@ def diff(before: TableView | None, after: TableView) -> TableDelta:
         changes=tuple(TypeChanges(tuple(kinds), ranges) for (_, ranges), kinds in groups.items()),
         types_gone=tuple(kind for kind in origin.tables if kind not in after.tables),
         digest=after.digest,
+        shards=after.shards,
     )
 
 
@@ -103,13 +107,15 @@ def patch(view: TableView, delta: TableDelta) -> TableView:
     Raises:
         TableError: The delta's versions or slots do not fit `view`, or the result has the wrong digest.
     """
-    origin = empty_view(delta.slot_bits) if delta.is_snapshot else view
+    origin = empty_view(delta.slot_bits, delta.shards) if delta.is_snapshot else view
     if origin.version != delta.from_version:
         raise TableError(f"delta starts from version {delta.from_version}, but {origin.version} is installed")
     if delta.to_version <= view.version:
         raise TableError(f"delta leads to version {delta.to_version}, but {view.version} is installed")
     if origin.slot_bits != delta.slot_bits:
         raise TableError(f"delta has 2^{delta.slot_bits} slots, but 2^{origin.slot_bits} are installed")
+    if origin.shards != delta.shards:
+        raise TableError(f"delta has {delta.shards} shards, but {origin.shards} are installed")
     hosts = dict(origin.hosts)
     tables = dict(origin.tables)
     for incarnation in delta.hosts_gone:
@@ -117,7 +123,7 @@ def patch(view: TableView, delta: TableDelta) -> TableView:
     for kind in delta.types_gone:
         tables.pop(kind, None)
     hosts.update((entry.incarnation, entry) for entry in delta.hosts)
-    blank = _make_blank_table(delta.slot_bits)
+    blank = empty_table(origin.slots)
     for change in delta.changes:
         patched: dict[int, SlotTable] = {}
         for kind in change.actor_types:
@@ -125,7 +131,7 @@ def patch(view: TableView, delta: TableDelta) -> TableView:
             if id(old) not in patched:
                 patched[id(old)] = _patch_table(old, change.ranges)
             tables[kind] = patched[id(old)]
-    result = make_view(delta.to_version, delta.slot_bits, hosts, tables)
+    result = make_view(delta.to_version, delta.slot_bits, hosts, tables, delta.shards)
     if result.digest != delta.digest:
         text = f"digest {result.digest.hex()} of the result at version {delta.to_version} is not {delta.digest.hex()}"
         raise TableError(text)
@@ -154,10 +160,6 @@ def _build_ranges(table: SlotTable, slots: list[int]) -> tuple[SlotRange, ...]:
                 continue
         found.append((slot, 1, owner, since))
     return tuple(map(SlotRange._make, found))
-
-
-def _make_blank_table(slot_bits: int) -> SlotTable:
-    return SlotTable((NOBODY,) * (1 << slot_bits), (0,) * (1 << slot_bits))
 
 
 def _patch_table(before: SlotTable, ranges: tuple[SlotRange, ...]) -> SlotTable:
@@ -206,7 +208,7 @@ class TableFeed:
     def follow(self, namespace: HostNamespace) -> None:
         """Advance to the namespace's current version and record the delta."""
         earlier, self.view, self._snapshot = self.view, build_view(namespace), None
-        if earlier.slot_bits == self.view.slot_bits:
+        if (earlier.slot_bits, earlier.shards) == (self.view.slot_bits, self.view.shards):
             self._steps.append((earlier.digest, diff(earlier, self.view)))
         else:  # the namespace was deleted and recreated, and only a snapshot can change the number of slots
             self._steps.clear()

@@ -44,6 +44,7 @@ class TableView:
         hosts: The members, sorted by incarnation.
         tables: The slot tables, sorted by actor type. Types may share a table object to save work.
         digest: A hash of all other fields.
+        shards: The number of shards in a namespace of agents, or 0 in a namespace of actors.
     """
 
     version: int
@@ -51,13 +52,23 @@ class TableView:
     hosts: dict[int, HostEntry]
     tables: dict[str, SlotTable]
     digest: bytes = field(eq=False)
+    shards: int = 0
+
+    @property
+    def slots(self) -> int:
+        """The number of slots in each table."""
+        return self.shards or 1 << self.slot_bits
 
 
-def make_view(version: int, slot_bits: int, hosts: dict[int, HostEntry], tables: dict[str, SlotTable]) -> TableView:
+def make_view(
+    version: int, slot_bits: int, hosts: dict[int, HostEntry], tables: dict[str, SlotTable], shards: int = 0
+) -> TableView:
     """Build a view from sorted copies of the mappings, and compute its digest."""
     hosts = dict(sorted(hosts.items()))
     tables = dict(sorted(tables.items()))
-    return TableView(version, slot_bits, hosts, tables, _compute_digest(version, slot_bits, hosts, tables))
+    return TableView(
+        version, slot_bits, hosts, tables, _compute_digest(version, slot_bits, hosts, tables, shards), shards
+    )
 
 
 def build_view(namespace: HostNamespace) -> TableView:
@@ -66,12 +77,12 @@ def build_view(namespace: HostNamespace) -> TableView:
         member.incarnation: HostEntry(member.incarnation, member.name, member.host.address, member.host.labels)
         for member in namespace.members.values()
     }
-    return make_view(namespace.version.wire, namespace.slot_bits, hosts, dict(namespace.tables))
+    return make_view(namespace.version.wire, namespace.slot_bits, hosts, dict(namespace.tables), namespace.shards)
 
 
-def empty_view(slot_bits: int) -> TableView:
+def empty_view(slot_bits: int, shards: int = 0) -> TableView:
     """Return the view before the first snapshot: version 0, with no hosts or tables."""
-    return make_view(0, slot_bits, {}, {})
+    return make_view(0, slot_bits, {}, {}, shards)
 
 
 def changed_slots(before: Sequence[int], after: Sequence[int]) -> list[int]:
@@ -95,7 +106,9 @@ def diff_slots(before: SlotTable, after: SlotTable) -> list[int]:
     return moved if moved == other else sorted({*moved, *other})
 
 
-def _compute_digest(version: int, slot_bits: int, hosts: dict[int, HostEntry], tables: dict[str, SlotTable]) -> bytes:
+def _compute_digest(
+    version: int, slot_bits: int, hosts: dict[int, HostEntry], tables: dict[str, SlotTable], shards: int
+) -> bytes:
     """Hash an unambiguous encoding of the version, hosts and tables with BLAKE2b."""
     entries = [(entry.incarnation, entry.name, entry.address, entry.labels) for entry in hosts.values()]
     of_table: dict[int, bytes] = {}
@@ -105,7 +118,7 @@ def _compute_digest(version: int, slot_bits: int, hosts: dict[int, HostEntry], t
             if id(table) not in of_table:
                 of_table[id(table)] = _table_digest(table)
             named.append((kind, of_table[id(table)]))
-        content = msgspec.msgpack.encode((version, slot_bits, entries, named))
+        content = msgspec.msgpack.encode((version, slot_bits, entries, named, *([shards] if shards else [])))
     except (OverflowError, UnicodeEncodeError) as error:
         raise TableError(f"tables of version {version} contain a value that cannot be encoded: {error}") from None
     return hashlib.blake2b(content, digest_size=DIGEST_BYTES).digest()

@@ -235,16 +235,17 @@ class Relay:
 # -- the leader ----------------------------------------------------------------------------------------------------
 
 
-async def serve_relay(
-    call: ServerCall, find_runner: Callable[[str, str], Awaitable[LeaderRunner | Status]], streams_max: int
-) -> Status:
+type FindRunner = Callable[[str, host_pb2.Hello], Awaitable[LeaderRunner | Status]]
+
+
+async def serve_relay(call: ServerCall, find_runner: FindRunner, streams_max: int) -> Status:
     """Serve a follower's relayed host streams until the last one ends.
 
     A stream opened while the call is closing fails as if the leader were unreachable.
 
     Args:
         call: The follower's Relay call.
-        find_runner: Maps a cluster ID and namespace to a runner or a rejection.
+        find_runner: Maps a cluster ID and a stream's first hello to a runner or a rejection.
         streams_max: Maximum concurrent streams in the call.
 
     Returns:
@@ -261,7 +262,7 @@ async def serve_relay(
 class _RelayedHosts:
     """The leader's state for one relay call."""
 
-    def __init__(self, find_runner: Callable[[str, str], Awaitable[LeaderRunner | Status]], streams_max: int) -> None:
+    def __init__(self, find_runner: FindRunner, streams_max: int) -> None:
         self.writer = _Writer()
         self.links: dict[int, _RelayedLink] = {}
         self._find_runner = find_runner
@@ -292,7 +293,7 @@ class _RelayedHosts:
             text = f"the leader has reached its limit of {len(self.links)} streams per relay"
             rejection = Status(Code.RESOURCE_EXHAUSTED, text)
         else:
-            runner = await self._find_runner(message.cluster_id, message.message.hello.namespace)
+            runner = await self._find_runner(message.cluster_id, message.message.hello)
             if isinstance(runner, LeaderRunner):
                 link = self.links[part.stream] = _RelayedLink(self, part.stream, runner)
                 link.take(part)
