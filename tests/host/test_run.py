@@ -1,4 +1,4 @@
-"""`callboard.host.run` puts a program on uvloop, where a host must work as it does on asyncio's own loop."""
+"""`callboard.host.run` runs a program on the same event loop as its tests."""
 
 import asyncio
 import os
@@ -55,12 +55,16 @@ run(main())
 """
 
 
-def test_the_program_runs_on_uvloop() -> None:
-    async def get_loop() -> asyncio.AbstractEventLoop:
-        return asyncio.get_running_loop()
+def test_subprocesses_behave_as_under_asyncio() -> None:
+    """Under uvloop, these options raise, and a child's standard streams are sockets that it cannot open by name."""
 
-    assert isinstance(run(get_loop()), uvloop.Loop)
-    assert isinstance(asyncio.run(get_loop()), asyncio.SelectorEventLoop)
+    async def start_child() -> bytes:
+        child = await asyncio.create_subprocess_exec(
+            "cat", "/dev/stdin", stdin=subprocess.PIPE, stdout=subprocess.PIPE, umask=0o077, process_group=0
+        )
+        return (await child.communicate(b"text"))[0]
+
+    assert run(start_child()) == b"text"
 
 
 def test_a_test_cluster_names_the_function_that_can_run_it() -> None:
@@ -68,8 +72,9 @@ def test_a_test_cluster_names_the_function_that_can_run_it() -> None:
         async with ActorTestCluster([Cart]):
             pass
 
+    run(start_cluster())
     with pytest.raises(TypeError, match=r"use callboard\.testing\.run"):
-        run(start_cluster())
+        uvloop.run(start_cluster())
 
 
 @pytest.mark.slow

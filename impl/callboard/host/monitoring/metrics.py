@@ -224,8 +224,9 @@ def _collect_owned_keys(supervisors: Iterable[KeySupervisor]) -> Iterable[Metric
 def _collect_paused_requests(blocks: TurnBlocks) -> Metric:
     what = "Requests that this host rejects because they have blocked its event loop repeatedly"
     paused = GaugeMetricFamily("callboard_host_paused_requests", what, labels=["actor_type", "actor_id", "method"])
-    for (key, method), count in Counter(blocks.list_paused()).items():
-        paused.add_metric([key.actor_type, key.actor_id, method], count)
+    labels = ((each.actor_type, each.actor_id or "", each.what) for each in blocks.list_paused())
+    for values, count in Counter(labels).items():
+        paused.add_metric(values, count)
     return paused
 
 

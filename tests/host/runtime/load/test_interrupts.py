@@ -1,16 +1,21 @@
 """When and where a signal interrupts a step. `turns/test_blocks.py` tests what follows."""
 
+import faulthandler
+import importlib
 import inspect
 import io
 import pdb  # noqa: T100
 import re
 import signal
 import socket
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterable
+from pathlib import Path
 from types import FrameType
 
+import psycopg
 import pytest
 from attrs import evolve
 
@@ -21,12 +26,13 @@ from callboard.host.runtime.load import interrupts
 from callboard.host.runtime.load.fair_queue import FairQueue
 from callboard.host.runtime.load.interrupts import SIGNAL, Schedule, StepJudge, end_protection, protect_lease
 from callboard.host.runtime.load.monitor import TurnMonitor
-from callboard.host.runtime.load.running_step import Step
+from callboard.host.runtime.load.running_step import Step, find_step
 from callboard.host.runtime.load.usage import CpuMeter
 from callboard.host.stores.base import ActorKey, Commit
 from callboard.system import System
 from callboard.testing import ActorTestCluster
 from callboard.util.timer_queue import TimerQueue
+from harness.cluster.postgres import PostgresServer
 from tests.support.replicas import make_host, run_replica
 
 SCHEDULE = Schedule.after_renewal(HandoffSettings(), 0, 6_000)
@@ -50,7 +56,7 @@ def find_interruption(judge: StepJudge, step: Step, signals_ms: Iterable[int]) -
 @pytest.mark.parametrize(
     ("began_ms", "signals_ms", "expected_ms"),
     [
-        pytest.param(100, range(3_500, 6_000, 50), 5_000, id="shortly before the lease ends"),
+        pytest.param(100, range(3_300, 6_000, 50), 4_800, id="shortly before the lease ends"),
         pytest.param(100, range(3_500, 6_000, 400), 5_100, id="long calls of C code"),
         pytest.param(3_600, range(3_600, 6_000, 50), 5_600, id="a late renewal has another cause"),
         pytest.param(100, range(5_200, 6_000, 50), None, id="frozen before the first signal"),
@@ -65,17 +71,19 @@ def test_step_is_interrupted_only_if_seen_to_use_up_the_lease(
 
 def test_second_step_in_one_lease_is_interrupted_before_turns_are_cancelled() -> None:
     judge = StepJudge()
-    judge.record_interruption(5_000)
-    assert find_interruption(judge, make_step(5_000), range(5_050, 6_000, 50)) == 5_250
+    judge.record_interruption(SCHEDULE.due_ms)
+    assert find_interruption(judge, make_step(4_800), range(4_850, 5_150, 50)) is None, "a step of 0.3 s survives"
+    judge.record_interruption(SCHEDULE.due_ms)
+    assert find_interruption(judge, make_step(4_800), range(4_850, 6_000, 50)) == 5_200
     renewed, step = evolve(SCHEDULE, ends_ms=11_300), make_step(10_000)
     assert not any(judge.is_guilty(step, renewed, each) for each in range(10_000, 11_300, 50))
 
 
 def test_host_without_a_lease_interrupts_before_its_removal() -> None:
-    assert Schedule.after_renewal(HandoffSettings(), 0, None).due_ms == 6_000
+    assert Schedule.after_renewal(HandoffSettings(), 0, None).due_ms == 5_800
 
 
-async def run_in_short_lease(block: Callable[[], object]) -> None:
+async def run_in_short_lease(block: Callable[[], object], lease_ms: int = 600) -> None:
     """Run a step under a real timer."""
 
     async def work() -> None:
@@ -85,7 +93,7 @@ async def run_in_short_lease(block: Callable[[], object]) -> None:
     clock, queue = system.clock, FairQueue(system.clock, TimerQueue(), system.cpu_s)
     monitor = TurnMonitor(clock, queue, CpuMeter(), lambda _: None, lambda *_: TurnBlockedError())
     try:
-        protect_lease(monitor, clock, Schedule(clock.now_ms() + 60_000, 600, 59_700))
+        protect_lease(monitor, clock, Schedule(clock.now_ms() + 60_000, lease_ms, 59_700))
         await monitor.run(work(), evolve(TURN), clock.now_ms())
     finally:
         end_protection(monitor)
@@ -145,17 +153,54 @@ async def test_debugger_is_left_alone() -> None:
     await run_in_short_lease(pdb.Pdb(stdin=SlowUser(), stdout=io.StringIO(), nosigint=True).set_trace)
 
 
-async def test_signal_handler_of_the_application_stays() -> None:
-    def handle(*_: object) -> None:
-        pass
+@pytest.mark.slow
+async def test_import_is_finished_before_its_step_is_interrupted(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def import_and_block() -> None:
+        loaded.append(importlib.import_module("slow_library").IS_COMPLETE)
+        receive()
 
-    seen: list[object] = []
-    former = signal.signal(SIGNAL, handle)
-    try:
-        await run_in_short_lease(lambda: seen.append(signal.getsignal(SIGNAL)))
-    finally:
-        seen.append(signal.signal(SIGNAL, former))
-    assert seen == [handle, handle]
+    loaded: list[bool] = []
+    (tmp_path / "slow_library.py").write_text("import time\ntime.sleep(0.7)\nIS_COMPLETE = True\n")
+    monkeypatch.syspath_prepend(tmp_path)
+    with pytest.raises(TurnBlockedError):
+        await run_in_short_lease(import_and_block)
+    del sys.modules["slow_library"]
+    assert loaded == [True]
+
+
+async def test_shared_psycopg_connection_stays_usable(database_server: PostgresServer) -> None:
+    with psycopg.connect(database_server.new_database(), autocommit=True) as connection:
+        with pytest.raises(TurnBlockedError):
+            await run_in_short_lease(lambda: connection.execute("SELECT pg_sleep(600)"), lease_ms=6_000)
+        assert connection.execute("SELECT 1").fetchone() == (1,)
+
+
+@pytest.mark.parametrize("is_native", [False, True])
+@pytest.mark.parametrize("is_first", [False, True])
+async def test_signal_handler_of_other_code_stays_and_the_host_says_so(
+    is_native: bool, is_first: bool, caplog: pytest.LogCaptureFixture, tmp_path: Path
+) -> None:
+    clock, holder = System().clock, object()
+    schedule = Schedule.after_renewal(HandoffSettings(), clock.now_ms() + 600_000, None)
+    with (tmp_path / "signals").open("w") as dump:
+        if not is_first:
+            protect_lease(holder, clock, schedule)
+        if is_native:
+            faulthandler.register(SIGNAL, dump)
+        else:
+            signal.signal(SIGNAL, lambda *_: dump.write("handled"))
+        try:
+            for _ in range(2):
+                protect_lease(holder, clock, schedule)
+            end_protection(holder)
+            signal.raise_signal(SIGNAL)
+        finally:
+            faulthandler.unregister(SIGNAL)
+            signal.signal(SIGNAL, signal.SIG_DFL)
+    assert (tmp_path / "signals").read_text()
+    assert caplog.text.count("cannot interrupt") == 1
 
 
 @pytest.mark.virtual_time
@@ -181,10 +226,19 @@ async def test_only_the_actors_own_code_may_be_interrupted() -> None:
             look("method")
             caller = inspect.stack(0)[1].frame
             found["callboard"] = interrupts.is_in_actor_code(caller)
+            TurnMonitor().time_steps()
 
+    class TurnMonitor:
+        """Has the name of a function that runs steps."""
+
+        def time_steps(self) -> None:
+            step = find_step(get_frame())
+            found["namesake"] = step is not None and step.turn.method == "run"
+
+    TurnMonitor.time_steps.__code__ = TurnMonitor.time_steps.__code__.replace(co_qualname="TurnMonitor.time_steps")
     async with ActorTestCluster([Worker], store=Store()) as cluster:
         await cluster.client.actor(Worker, "a").run()
-    assert found == {"method": True, "callboard": False, "store": False}
+    assert found == {"method": True, "callboard": False, "namesake": True, "store": False}
 
 
 @pytest.mark.slow

@@ -3,8 +3,9 @@
 import asyncio
 import inspect
 import logging
+import sys
 from collections import Counter
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Iterable, Iterator
 from contextlib import suppress
 from datetime import timedelta
 
@@ -25,7 +26,7 @@ from callboard.host import (
 )
 from callboard.host.runtime.load.interrupts import is_in_actor_code
 from callboard.host.runtime.load.running_step import find_step
-from callboard.host.runtime.turns import blocks
+from callboard.host.runtime.turns import pauses
 from callboard.testing import ActorTestCluster
 from callboard.testing.virtual_time import compute
 
@@ -61,6 +62,28 @@ async def block_in_task(place: str) -> None:
     block(place)
 
 
+async def exit_in_task(place: str) -> None:
+    try:
+        block(place)
+    except KeyboardInterrupt:  # as click does
+        sys.exit(1)
+
+
+async def share_failure(place: str) -> None:
+    """Pass the exception to a task that no host watches, as a cache does that lets callers share one computation."""
+
+    async def wait() -> None:
+        await outcome
+
+    outcome = asyncio.get_running_loop().create_future()
+    stranger = asyncio.Task(wait())
+    try:
+        block(place)
+    except BaseException as error:  # noqa: BLE001
+        outcome.set_exception(error)
+    await stranger
+
+
 class Worker(Actor):
     sends_messages = True
     stored = persistent(int)
@@ -84,6 +107,12 @@ class Worker(Actor):
         elif place == "group":
             async with asyncio.TaskGroup() as group:
                 group.create_task(block_in_task(place))
+        elif place == "exit":
+            await asyncio.gather(exit_in_task(place))
+        elif place == "shared":
+            await share_failure(place)
+        elif place == "late":
+            await block_in_task(place)
         else:
             block(place)
 
@@ -159,7 +188,7 @@ def read_metric(cluster: ActorTestCluster, name: str, **labels: str) -> float:
     return sum(each.value for each in samples if (each.name, each.labels) == (name, {"actor_type": "Worker", **labels}))
 
 
-@pytest.mark.parametrize("place", ["plain", "caught", "gather", "group"])
+@pytest.mark.parametrize("place", ["plain", "caught", "gather", "group", "exit", "shared"])
 async def test_interrupted_turn_fails_alone(place: str, caplog: pytest.LogCaptureFixture) -> None:
     async with ActorTestCluster([Worker]) as cluster:
         worker, other = cluster.client.actor(Worker, "a"), cluster.client.actor(Worker, "b")
@@ -167,7 +196,7 @@ async def test_interrupted_turn_fails_alone(place: str, caplog: pytest.LogCaptur
         await other.run("harmless")
         error = await fail_by_blocking(worker, place)
         assert type(error) is ActorFailedError
-        assert isinstance(error.__cause__, TurnBlockedError)
+        assert type(error.__cause__) is TurnBlockedError
         assert "Worker/a.run blocked" in error.text
         assert "asyncio.to_thread" in error.text
         assert (await worker.read(), await other.read()) == ((1, 0), (1, 1))
@@ -249,6 +278,82 @@ async def test_second_block_pauses_only_that_request() -> None:
         assert "asyncio.to_thread" in finding.remedy
 
 
+async def find_outcomes(cluster: ActorTestCluster, calls: Iterable[tuple[str, str]]) -> str:
+    """Call `run` of each actor with each place. Return x for a block, p for a pause, and a dot for a success."""
+    outcomes = ""
+    for name, place in calls:
+        try:
+            await cluster.client.actor(Worker, name).run(place)
+        except (ActorFailedError, BusyError) as error:
+            outcomes += "p" if isinstance(error, BusyError) else "x"
+        else:
+            outcomes += "."
+    return outcomes
+
+
+@pytest.mark.parametrize(
+    ("calls", "expected"),
+    [
+        pytest.param("a1 b1 c1 d1 e0", "xxxpp", id="every actor"),
+        pytest.param("a1 a2 a3 a4 b0", "xxxp.", id="every argument of one actor"),
+        pytest.param("a1 a1 a1 b1 b1 c0", "xxpxx.", id="two actors"),
+        pytest.param("a1 b1 z0 c1 d1 z0", "xx.xx.", id="some actors among healthy ones"),
+        pytest.param("a1 a2 a0 a3 a4 a0", "xx.xx.", id="some arguments among healthy ones"),
+    ],
+)
+async def test_pause_is_only_as_wide_as_the_observed_blocks(calls: str, expected: str) -> None:
+    BLOCKING.update("1234")
+    async with ActorTestCluster([Worker]) as cluster:
+        assert await find_outcomes(cluster, ((each[0], each[1]) for each in calls.split())) == expected
+        await cluster.client.actor(Worker, "a").read()
+
+
+async def test_paused_method_is_tried_by_one_call_and_then_recovers() -> None:
+    BLOCKING.add("late")
+    async with ActorTestCluster([Worker]) as cluster:
+
+        async def call_together() -> list[str]:
+            return sorted(await asyncio.gather(*(find_outcomes(cluster, [(name, "late")]) for name in "vwxyz")))
+
+        for name in "abc":
+            await cluster.advance(2_000)
+            await find_outcomes(cluster, [(name, "late")])
+        assert read_metric(cluster, "callboard_host_paused_requests", actor_id="", method="run") == 1
+        assert "run of Worker has blocked the event loop for 3 different actors" in str(
+            cluster.hosts["host-1"]._health.report().problems
+        )
+        await cluster.advance(pauses.PAUSE_MS)
+        assert await call_together() == [*"ppppx"]
+        BLOCKING.clear()
+        await cluster.advance(2 * pauses.PAUSE_MS)
+        assert await call_together() == [*".pppp"]
+        assert await call_together() == [*"....."]
+
+
+async def test_actors_that_keep_blocking_cannot_keep_the_others_paused() -> None:
+    BLOCKING.add("bad")
+    async with ActorTestCluster([Worker]) as cluster:
+        await find_outcomes(cluster, ((name, "bad") for name in "abc"))
+        await cluster.advance(pauses.PAUSE_MS)
+        assert await find_outcomes(cluster, [("a", "bad"), ("z", "good"), ("a", "bad"), ("z", "good")]) == "p.x."
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("route", ["reminder", "timer", "task"])
+async def test_code_without_a_caller_is_paused_in_all_actors(route: str) -> None:
+    BLOCKING.add(route)
+    async with ActorTestCluster([Worker]) as cluster:
+        for name in "abcdef":
+            with suppress(BusyError):
+                await cluster.client.actor(Worker, name).start(route)
+            await cluster.advance(5_000)
+        assert {route: 3 + (route == "reminder")} == BLOCKS, "the first reminder is retried before the third is due"
+        BLOCKING.clear()
+        await cluster.advance(45_000)
+        if route == "reminder":
+            assert [(await cluster.client.actor(Worker, name).read())[0] for name in "abcdef"] == [1] * 6
+
+
 async def test_new_key_does_not_evade_the_pause() -> None:
     BLOCKING.add("once")
     async with ActorTestCluster([Worker]) as cluster:
@@ -300,7 +405,7 @@ async def test_blocking_activation_pauses_all_calls_to_its_actor() -> None:
             with pytest.raises(BusyError, match="on_activate of Worker/a"):
                 await call()
         BLOCKING.clear()
-        await cluster.advance(blocks.PAUSE_MS)
+        await cluster.advance(pauses.PAUSE_MS)
         assert await worker.read() == (0, 0)
 
 
@@ -309,18 +414,18 @@ async def test_blocking_calls_that_arrive_together_cost_no_lease() -> None:
         other = cluster.client.actor(Worker, "other")
         await other.run("harmless")
         await asyncio.gather(
-            *(fail_by_blocking(cluster.client.actor(Worker, each, timeout_ms=60_000)) for each in "abcd")
+            *(fail_by_blocking(cluster.client.actor(Worker, each, timeout_ms=60_000)) for each in "abc")
         )
         assert await other.read() == (1, 1)
 
 
 async def test_host_remembers_a_bounded_number_of_requests(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(blocks, "REQUESTS_MAX", 2)
-    monkeypatch.setattr(blocks, "KEPT_MS", 20_000)
+    monkeypatch.setattr(pauses, "TARGETS_MAX", 5)
+    monkeypatch.setattr(pauses, "KEPT_MS", 20_000)
     async with ActorTestCluster([Worker]) as cluster:
         remembered = cluster.hosts["host-1"]._runtime.blocks
         for name in "abc":
             await fail_by_blocking(cluster.client.actor(Worker, name))
-        assert [key.actor_id for (key, _), _ in remembered.records] == ["b", "c"]
-        await cluster.advance(25_000)
+        assert [each.actor_id for each in remembered._pauses.records] == ["b", "b", "c", "c", None]
+        await cluster.advance(55_000)
         assert not remembered.records

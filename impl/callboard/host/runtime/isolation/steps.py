@@ -133,11 +133,25 @@ class WatchedCoroutine(Coroutine[Any, Any, Any]):
 _KNOWN = (CoroutineType, WatchedCoroutine)
 
 
+def find_stepped_task(callback: Any) -> Any:
+    """Return the task whose step a callback is, or None. asyncio schedules one for a new task, and after `sleep(0)`."""
+    return callback.__self__ if type(callback).__name__ == "TaskStepMethWrapper" else None
+
+
+def get_awaited(task: Any) -> Any:
+    """Return the future for which a task waits, or None."""
+    return task._fut_waiter  # noqa: SLF001  # asyncio has no public name for it
+
+
+def get_wakeup(future: Any) -> Any:
+    """Return the callback that was last added to a future, with its context, or None."""
+    return callbacks[-1] if (callbacks := getattr(future, "_callbacks", None)) else None
+
+
 def _call_soon(call_soon: Callable[..., Any], callback: Any, *arguments: Any, **options: Any) -> Any:
-    # asyncio passes a task's step if the task is new, or has awaited `sleep(0)`.
-    is_step = type(callback).__name__ == "TaskStepMethWrapper"
-    if is_step and _is_application_code(work := callback.__self__.get_coro()) and (watch := _watch(work)):
-        watch.task = callback.__self__
+    task = find_stepped_task(callback)
+    if task is not None and _is_application_code(work := task.get_coro()) and (watch := _watch(work)):
+        watch.task = task
         callback = partial(_BareTask(watch.task, watch, get_current_turn()).step, callback)
     return call_soon(callback, *arguments, **options)
 
@@ -158,8 +172,8 @@ class _BareTask:
     def step(self, resume: Callable[..., Any], *arguments: Any) -> None:
         """Run a step, and take the place of the callback that the task has just added to the future that it awaits."""
         run_step(self, None, resume, *arguments)
-        future = self._task._fut_waiter  # noqa: SLF001  # asyncio has no public name for these two
-        if not self._watch.is_harmless and (callbacks := getattr(future, "_callbacks", None)):
-            wake, context = callbacks[-1]
+        future = get_awaited(self._task)
+        if not self._watch.is_harmless and (wakeup := get_wakeup(future)):
+            wake, context = wakeup
             future.remove_done_callback(wake)
             future.add_done_callback(partial(self.step, wake), context=context)

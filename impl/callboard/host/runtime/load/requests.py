@@ -2,7 +2,7 @@
 
 from typing import Protocol, runtime_checkable
 
-from attrs import frozen
+from attrs import evolve, frozen
 
 from callboard.host.actor.digests import compute_digest
 from callboard.host.actor.methods import Method
@@ -46,6 +46,10 @@ class Request:
     def for_running_code(cls, turn: Turn) -> Request:
         """Return the request that a turn is running now, which is `on_activate` until its method begins."""
         return cls.for_body(turn) if turn.began or turn.method == "on_deactivate" else cls(turn.key, "on_activate")
+
+    def for_validation(self) -> Request:
+        """Return the validation of this request's arguments, as a request of its own."""
+        return evolve(self, what=f"{self.what} (validation)")
 
     def compute_digest(self) -> bytes:
         """Identify the arguments, apart from an idempotency key or a message id."""
