@@ -9,7 +9,9 @@ from math import ceil
 def SwapsKeepShares(before: Sequence[int], after: Sequence[int], receivers: Collection[int]) -> bool:
     """Check that every host keeps its number of slots, and that slots move only between `receivers`."""
     moved = {host for pair in zip(before, after, strict=True) if pair[0] != pair[1] for host in pair}
-    return Counter(before) == Counter(after) and all(host in receivers for host in moved)
+    takers = [new for old, new in zip(before, after, strict=True) if old != new]
+    is_gift = len(takers) == 1 and takers[0] not in before  # the exception: one slot to a host without any
+    return (is_gift or Counter(before) == Counter(after)) and all(host in receivers for host in moved)
 
 
 def BalancingEnds(tables: Sequence[object]) -> bool:

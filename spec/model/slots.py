@@ -8,6 +8,9 @@ When the hosts change, three rules apply in order:
    its share rounded down.
 3. Each free slot, in ascending order, goes to the host that would then be least loaded, up to its share rounded up.
 
+The slots that a departed or draining host loses are lent. When its name can receive slots again, `take_back` applies
+before those rules. In that change, "lowest" and "ascending" put the slots that are still lent after all others.
+
 Load is slots / weight, compared exactly. Ties go to the older incarnation.
 """
 
@@ -37,6 +40,19 @@ Hosts = Mapping[int, Host]
 """Hosts by incarnation."""
 
 
+RETURN_S = 600
+"""How long a loan lasts."""
+
+
+@dataclass
+class Loan:
+    """The slots that the host `name` lost at time `at_s`."""
+
+    name: str
+    at_s: int
+    slots: list[int]
+
+
 def shares(slots: int, hosts: Hosts, owned: Mapping[int, int]) -> dict[int, Fraction]:
     """Return each host's fair share, after setting aside the slots that cordoned or draining hosts keep."""
     receivers = {number: host for number, host in hosts.items() if host.receives}
@@ -52,6 +68,36 @@ def shares(slots: int, hosts: Hosts, owned: Mapping[int, int]) -> dict[int, Frac
     left = slots - sum(found.values(), Fraction(0))
     weights = sum(host.weight for host in receivers.values())
     return found | {number: left * Fraction(host.weight, weights) for number, host in receivers.items()}
+
+
+def take_back(owners: Sequence[int], hosts: Hosts, loans: Sequence[Loan], back: Mapping[str, int]) -> dict[int, int]:
+    """Return the slots that go back to their lenders, each with its new owner.
+
+    Earlier loans come first. No lender takes more than its share rounded up, and each prefers slots that it had not
+    borrowed itself.
+
+    Args:
+        owners: The previous owner of each slot.
+        hosts: The hosts after the change.
+        loans: All loans, oldest first.
+        back: The incarnation of each name that can receive slots.
+    """
+    due = shares(len(owners), hosts, {number: list(owners).count(number) for number in hosts})
+    taken: dict[int, int] = {}
+    for position, loan in enumerate(loans):
+        if loan.name in back:
+            borrowed = {slot for earlier in loans[:position] if earlier.name not in back for slot in earlier.slots}
+            for slot in sorted(loan.slots, key=lambda slot, borrowed=borrowed: (slot in borrowed, slot)):
+                if slot not in taken and list(taken.values()).count(back[loan.name]) < ceil(due[back[loan.name]]):
+                    taken[slot] = back[loan.name]
+    return taken
+
+
+def lend(loans: Sequence[Loan], slot: int, loan: Loan) -> None:
+    """Add a slot to a new loan. Of the earlier `loans` that have the slot, only the first keeps it."""
+    for later in [each for each in loans if slot in each.slots][1:]:
+        later.slots.remove(slot)
+    loan.slots.append(slot)
 
 
 def assign(owners: Sequence[int], hosts: Hosts, *, stronger: bool) -> list[int]:
@@ -107,11 +153,31 @@ def Balance(owners: Sequence[int], hosts: Hosts, came: Collection[int] = ()) -> 
     return fair and (not receivers or all(owner in hosts for owner in owners))
 
 
-def MinimalMovement(before: Sequence[int], after: Sequence[int], then: Hosts, now: Hosts) -> bool:
+def SlotsComeHome(home: Sequence[str], after: Sequence[str], hosts: Hosts) -> bool:
+    """Return whether restarts, which may have overlapped, ended with each slot at the name where it began.
+
+    If they overlap, no loans of other hosts may exist.
+
+    Args:
+        home: The name of each slot's owner before the first of the hosts left or was drained.
+        after: The same once all are back, within `RETURN_S`, and nothing else has changed.
+        hosts: The hosts, which are the same at both times.
+    """
+    if len(set(hosts.values())) > 1 or not all(host.receives for host in hosts.values()):
+        return True  # rounding with unequal weights may move an extra slot per host, as with any join
+    return list(after) == list(home)
+
+
+def MinimalMovement(
+    before: Sequence[int], after: Sequence[int], then: Hosts, now: Hosts, returned: Collection[int] = ()
+) -> bool:
     """Return whether a change moved only the slots that it had to.
 
     If hosts only leave, only their slots may move. With equal weights, existing hosts may lose slots only to new hosts,
     each of which takes at most its share rounded up.
+
+    A new host may take back slots, `returned`, from any host. Each of those can leave its giver one slot short, so at
+    most as many slots may also move between existing hosts.
     """
     moved = [(old, new) for old, new in zip(before, after, strict=True) if old != new]
     came = now.keys() - then.keys()
@@ -123,6 +189,6 @@ def MinimalMovement(before: Sequence[int], after: Sequence[int], then: Hosts, no
         return True  # unequal weights may move an extra slot per host, and marked hosts also shed slots
     taken_from_those_who_stay = [new for old, new in moved if old in now]
     share = ceil(Fraction(len(after), len(now)))
-    return all(new in came for new in taken_from_those_who_stay) and (
+    return sum(new not in came for new in taken_from_those_who_stay) <= len(returned) and (
         all(taken_from_those_who_stay.count(number) <= share for number in came)
     )

@@ -14,6 +14,7 @@ from callboard.consensus.interface import ProposalError
 from callboard.core.hosts.leases import watch_heartbeat_ms, watch_timeout_ms
 from callboard.core.hosts.spreading import plan_redirects
 from callboard.core.state.records import NAME_LENGTH_MAX
+from callboard.core.state.shards import find_level_problem
 from callboard.core.state.slot_records import HostNamespace
 from callboard.protos import convert
 from callboard.protos.generated import host_pb2
@@ -236,6 +237,10 @@ class HostService:
             convert.decode_hello(hello)
         except ValueError as error:
             return Status(Code.INVALID_ARGUMENT, str(error))
+        # The leader checks this too. But one of an earlier release would first create a namespace of actors.
+        state = self._group.state
+        if hello.host.shards and not state.is_new and (problem := find_level_problem(state.feature_level)):
+            return Status(Code.FAILED_PRECONDITION, problem)
         if problem := self._find_address_problem(hello):
             options = "--advertise" if hello.host.shards else "CALLBOARD_ADDRESS, `listen` or `advertise`"
             advice = f"use no loopback address in {options}"
@@ -435,6 +440,7 @@ class HostService:
             leader_known=self._group.leader_id() is not None,
             leave_ms=min(namespace.settings.leave_ms, convert.DURATION_MS_MAX),
             silence_ms=min(watch_timeout_ms(namespace.policy, namespace.settings), convert.DURATION_MS_MAX),
+            feature_level=self._group.state.feature_level,
             replicas=self._directory.get(request.addresses_given),
         )
         return update.SerializeToString()

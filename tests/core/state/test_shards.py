@@ -14,12 +14,13 @@ from callboard.core.state.commands import (
     RaiseFeatureLevel,
     Removal,
     RemoveTombstones,
+    SwapSlots,
 )
 from callboard.core.state.feature_levels import SHARDS_LEVEL
 from callboard.core.state.records import ResultCode
 from callboard.core.state.shards import SHARD_TYPE, SHARDS_MAX, find_slot
-from callboard.core.state.slot_records import Balance, HostRecord
-from callboard.core.state.snapshot import decode_state, encode_state
+from callboard.core.state.slot_records import Balance, HostMark, HostRecord, MoveCause, SlotSwap
+from callboard.core.state.snapshot import SnapshotError, decode_outline, decode_state, encode_state
 from callboard.core.state.table_view import build_view, empty_view
 from callboard.core.state.versions import Policy
 from callboard.protos.convert import decode_delta, encode_delta
@@ -89,6 +90,31 @@ def test_member_must_fit_the_namespace(shards: int, host: HostRecord, words: str
 def test_lower_levels_ignore_the_new_fields_as_earlier_releases_do() -> None:
     with_fields = Log(create(generation=9, earlier_lease_ms=5), join(make_agent("a")))
     assert with_fields.state == Log(create(0), join(make_agent("a", 0))).state
+
+
+def test_backup_cannot_bring_shards_into_a_lower_level() -> None:
+    state = start().state
+    assert decode_outline(encode_state(state)).host_namespaces["kv"].shards == 12
+    with pytest.raises(SnapshotError, match="fields that feature level 2 lacks"):
+        decode_outline(encode_state(evolve(state, feature_level=2)))
+
+
+def test_shard_moves_without_an_exchange_only_to_an_agent_that_has_none() -> None:
+    log = start(2)
+    log.add(join(*(make_agent(name, 2) for name in "abcd")), CommitHostBatch(1, "kv", marks=(HostMark("d", True),)))
+    before = log.state.host_namespaces["kv"]
+
+    def move(taker: str, other: int = 0) -> SwapSlots:
+        return SwapSlots("kv", before.version.wire, (SlotSwap(SHARD_TYPE, 0, other, MoveCause.OPERATOR, "", taker),))
+
+    log.assert_rejected(move("b"), ResultCode.INVALID, "must give a slot")
+    log.assert_rejected(move("d"), ResultCode.INVALID, "may not receive")
+    log.assert_rejected(move("nobody"), ResultCode.INVALID, "may not receive")
+    log.assert_rejected(move("c", 99), ResultCode.INVALID, "must name one slot")
+    log.add(move("c"))
+    after = log.state.host_namespaces["kv"]
+    assert (after.tables[SHARD_TYPE].owners, after.grants[SHARD_TYPE].pending) == ((3, 2), {0: (1,)})
+    assert after.grants[SHARD_TYPE].fences[0] > before.fence
 
 
 def test_lease_grows_without_a_store() -> None:

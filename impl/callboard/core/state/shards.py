@@ -31,8 +31,9 @@ def find_level_problem(feature_level: int) -> str | None:
     """Return a one-line error with the remedy if a cluster at this level cannot have shards, otherwise None."""
     if feature_level >= SHARDS_LEVEL:
         return None
+    found = f"at level {feature_level}" if feature_level else "below it"  # 0: an earlier release does not tell
     return (
-        f"shards need feature level {SHARDS_LEVEL}, but the cluster is at level {feature_level}. Upgrade every "
+        f"shards need feature level {SHARDS_LEVEL}, but the cluster is {found}. Upgrade every "
         f"replica and host, and then restart the replicas with: callboard serve --feature-level {SHARDS_LEVEL}"
     )
 

@@ -4,12 +4,13 @@ from collections import defaultdict
 from collections.abc import Iterator
 
 from callboard.core.state.host_history import LOSSES, find_recent_loss, list_recent_departures
-from callboard.core.state.slot_records import Cause, HostNamespace, describe_fault
+from callboard.core.state.slot_records import Cause, HostNamespace, HostRecord, describe_fault
 from callboard.protos.admin import get_machine
 from callboard.protos.convert import build_description
 from callboard.protos.generated import admin_pb2
 from callboard.server.logs import get_logger
 from callboard.server.metrics import Metrics
+from callboard.util.text import format_command
 
 log = get_logger(__name__)
 
@@ -37,7 +38,8 @@ def log_and_count(name: str, before: HostNamespace, after: HostNamespace, metric
         if move.version > before.version.wire:
             swap = move.swap
             metrics.swaps.labels(name, swap.cause.value).inc()
-            slots = {"actor_type": swap.actor_type, "slot": swap.slot, "in_exchange_for": swap.other}
+            slots = {"actor_type": swap.actor_type, "slot": swap.slot}
+            slots |= {} if swap.taker else {"in_exchange_for": swap.other}
             log.info("a slot was moved", namespace=name, **slots, host=move.giver, to=move.taker, reason=swap.reason)
     if before.members is after.members:
         return
@@ -47,13 +49,22 @@ def log_and_count(name: str, before: HostNamespace, after: HostNamespace, metric
         departures = after.history[host].departures if host in after.history else ()
         cause = next((each.cause for each in departures if each.incarnation == number), Cause.REMOVED)
         metrics.removals.labels(name, cause.value).inc()
+        facts = {"namespace": name, "host": host, "incarnation": number, "reason": REASONS[cause]}
+        if cause in LOSSES and host not in after.members:
+            command = format_command("callboard remove", host, namespace=name)
+            facts |= _locate(earlier[number].host) | {
+                "remedy": f"restart it, or if it is gone for good, run: {command}"
+            }
         write_log = log.warning if cause in LOSSES else log.info
-        write_log("a host is no longer a member", namespace=name, host=host, incarnation=number, reason=REASONS[cause])
+        write_log("a host is no longer a member", **facts)
     for number in sorted(present.keys() - earlier.keys()):
         metrics.joins.labels(name).inc()
         record = present[number].host
-        where = {"address": record.address, "process": build_description(record).process_id}
-        log.info("a host joined", namespace=name, host=record.name, incarnation=number, **where)
+        log.info("a host joined", namespace=name, host=record.name, incarnation=number, **_locate(record))
+
+
+def _locate(host: HostRecord) -> dict[str, object]:
+    return {"address": host.address, "process": build_description(host).process_id}
 
 
 def list_drain_changes(before: HostNamespace, after: HostNamespace) -> Iterator[tuple[str, str]]:
