@@ -281,12 +281,18 @@ class LogChecker:
                 continue
             self._check_high_water_marks(name, kind, after, came)
             self._check_restarts(name, kind, before, after)
-            for slot in moved:
-                from_one_who_stays = owners[slot] in stay
-                equal = len(set(_map_weights(after).values())) == 1
-                if from_one_who_stays and (not came or (equal and table.owners[slot] not in came)):
-                    text = f"{name}/{kind}/{slot} moves from {owners[slot]} to {table.owners[slot]}, both of which stay"
-                    raise PropertyViolation("MinimalMovement", text)
+            equal = len(set(_map_weights(after).values())) == 1
+            needless = [
+                slot
+                for slot in moved
+                if owners[slot] in stay and (not came or (equal and table.owners[slot] not in came))
+            ]
+            # Each slot that a host takes back can leave its giver one short, which another host then makes up.
+            names = {member.name for member in after.members.values() if member.incarnation in came}
+            if len(needless) > sum(len(loan.slots) for loan in before.loans.get(kind, ()) if loan.name in names):
+                slot = needless[0]
+                text = f"{name}/{kind}/{slot} moves from {owners[slot]} to {table.owners[slot]}, both of which stay"
+                raise PropertyViolation("MinimalMovement", text)
 
     def _check_restarts(self, name: str, kind: str, before: HostNamespace, after: HostNamespace) -> None:
         """Check that restarted hosts inherit their predecessors' slots when membership is otherwise unchanged."""
