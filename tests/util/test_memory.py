@@ -55,6 +55,34 @@ def test_container_finds_its_version_1_cgroup_at_the_top_of_the_mount(
     assert read_all_limits(tmp_path) == [MACHINE, cgroup][: 1 + is_found]
 
 
+@pytest.mark.usefixtures("resource_limits")
+def test_container_finds_the_limit_of_a_version_1_cgroup_above_its_own(tmp_path: Path) -> None:
+    stat = "hierarchical_memory_limit 300\ntotal_rss 100\n"
+    files = {"memory/memory.limit_in_bytes": "9223372036854771712\n", "memory/memory.stat": stat}
+    write_files(tmp_path, "4:memory:/ecs/task/container\n", files)
+    assert read_all_limits(tmp_path) == [MACHINE, MemoryUsage(str(tmp_path / "sys/fs/cgroup/memory"), 300, 100, OWN)]
+
+
+@pytest.mark.parametrize(
+    ("hidden", "limits"),
+    [
+        ("proc/meminfo", [300, 10 * MB]),
+        ("proc/self/status", [1000 * MB, 300]),
+        ("proc/self/cgroup", [1000 * MB, 300, 10 * MB]),
+        ("sys/fs/cgroup/memory.max", [1000 * MB, 10 * MB]),
+        ("sys/fs/cgroup/memory.stat", [1000 * MB, 300, 10 * MB]),
+    ],
+)
+def test_unreadable_file_costs_only_its_own_limit(
+    tmp_path: Path, resource_limits: dict[int, int], hidden: str, limits: list[int]
+) -> None:
+    write_files(tmp_path, "0::/\n", {"memory.max": "300\n", "memory.stat": V2_STAT})
+    resource_limits[resource.RLIMIT_DATA] = 10 * MB
+    (tmp_path / hidden).unlink()
+    (tmp_path / hidden).mkdir()  # even root cannot read that
+    assert [each.limit for each in read_all_limits(tmp_path) if each.used] == limits
+
+
 def test_resource_limits_count_what_the_kernel_counts(tmp_path: Path, resource_limits: dict[int, int]) -> None:
     write_files(tmp_path, "0::/\n", {})
     assert read_resource_limits(tmp_path) == []

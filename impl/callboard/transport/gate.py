@@ -18,7 +18,8 @@ from attrs import field, frozen
 from callboard.transport.dialer import resolve
 from callboard.util.addresses import LISTEN_VARIABLE, LOOPBACK, is_loopback
 from callboard.util.log_throttle import RejectionThrottle
-from callboard.util.socket_owners import SHORTAGES, SocketAddress, can_find_owners, find_owner, is_uid_ambiguous
+from callboard.util.portability import SHORTAGES
+from callboard.util.socket_owners import SocketAddress, can_find_owners, find_owner, is_uid_ambiguous
 
 logger = logging.getLogger(__name__)
 

@@ -22,6 +22,8 @@ LEASE_CLOCK: int = _LINUX_CLOCK_BOOTTIME if sys.platform == "linux" else _NAMED_
 """A monotonic clock that counts sleep: CLOCK_BOOTTIME on Linux, CLOCK_MONOTONIC_RAW on macOS (clock_gettime(3)).
 
 `time.monotonic` stops on both, so a machine that wakes up would trust a lease that has expired."""
+SHORTAGES = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS})
+"""The error numbers of a system call that may succeed later."""
 _MOUNTS = Path("/proc/self/mountinfo")
 _DESCRIPTORS = Path("/proc/self/fd")
 _MACOS_OPEN_MAX = 10_240

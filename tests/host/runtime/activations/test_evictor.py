@@ -2,17 +2,20 @@
 
 import asyncio
 import gc
+import logging
 import resource
 import subprocess
 import sys
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from dataclasses import dataclass
+from datetime import timedelta
 from typing import ClassVar
+from weakref import WeakSet
 
 import pytest
 
 from callboard.host import Actor, ActorKey, Commit, DeactivationReason, MemoryStore, OwnedKey, method, owned, persistent
-from callboard.host.runtime.activations import evictor
+from callboard.host.runtime.activations import collector, evictor, table
 from callboard.host.runtime.isolation.readers import SPARE_S
 from callboard.testing import ActorTestCluster
 from callboard.testing import cluster as cluster_module
@@ -156,6 +159,126 @@ async def test_estimate_follows_the_writes_of_timers(neighbor: Neighbor) -> None
         await neighbor.take(cluster, 0)
         await neighbor.take(cluster, 0)
         assert Plain.ended == ["a"]
+
+
+async def test_host_logs_its_limits_as_it_starts(neighbor: Neighbor, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.INFO, "callboard.host")
+    async with ActorTestCluster([Plain], hosts=1) as cluster:
+        await neighbor.take(cluster, 0)
+    assert caplog.text.count("following memory limits: limits='pod (0 MiB)'") == 1
+
+
+async def test_stored_actor_in_use_outlasts_a_cold_one_without_state(neighbor: Neighbor) -> None:
+    async with ActorTestCluster([Plain, Stored], hosts=1) as cluster:
+        await cluster.client.actor(Plain, "cold").touch()
+        await cluster.advance(60_000)
+        await cluster.client.actor(Stored, "hot").touch()
+        await neighbor.take(cluster, 1)
+        assert Plain.ended == ["cold"]
+
+
+class Sender(Stored):
+    sends_messages = True
+
+    @method
+    async def send_later(self) -> None:
+        await self.context.send(Plain, "receiver", due=timedelta(hours=1)).touch()
+
+    @method(idempotent=timedelta(hours=1))
+    async def once(self) -> None: ...
+
+
+class SlowStore(MemoryStore):
+    async def commit(self, commit: Commit) -> int:
+        await asyncio.sleep(2)
+        return await super().commit(commit)
+
+
+async def test_activation_without_a_turn_is_evicted_but_only_after_its_work(neighbor: Neighbor) -> None:
+    async with ActorTestCluster([Plain, Sender], hosts=1, store=SlowStore()) as cluster:
+        for name in "abc":
+            await cluster.client.actor(Sender, name).send_later()
+        await cluster.advance(3_590_000)
+        neighbor.used = LIMIT
+        await cluster.advance(60_000)
+        types = cluster.hosts["host-1"]._runtime.stats.types
+        assert sum(types["Plain"].methods["touch"].runs.counts) == 3
+        assert types["Sender"].active <= 1
+
+
+async def test_notes_about_evicted_actors_fit_the_budget(neighbor: Neighbor) -> None:
+    async with ActorTestCluster([Sender], hosts=1) as cluster:
+        await neighbor.take(cluster, 0)
+        for number in range(30):
+            await cluster.client.actor(Sender, str(number)).once()
+        await neighbor.take(cluster, 0)
+        assert len(Plain.ended) >= 29
+        assert len(cluster.hosts["host-1"]._runtime.table._unswept) * table.UNSWEPT_BYTES <= LIMIT // 10
+
+
+class Part:
+    alive: ClassVar[WeakSet[Part]] = WeakSet()
+
+    def __init__(self, is_cyclic: bool) -> None:
+        self.alive.add(self)
+        self.parent = self if is_cyclic else None
+
+
+class Holder(Stored):
+    kept: ClassVar[list[Holder]] = []
+
+    @method
+    async def fill(self, how: str) -> None:
+        self.text = how
+        self.part = Part(how == "part")
+        self.command = self.touch if how == "actor" else None
+        if how == "global":
+            self.kept.append(self)
+
+
+@pytest.fixture
+def only_explicit_collections() -> Iterator[None]:
+    gc.disable()
+    yield
+    gc.enable()
+    Holder.kept.clear()
+    Part.alive.clear()
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("only_explicit_collections")
+@pytest.mark.parametrize(
+    ("how", "block_s", "warning"),
+    [("actor", 0, ""), ("part", 0, ""), ("global", 0, "still refers to them"), ("actor", 1, "outlast the lease")],
+)
+async def test_eviction_frees_memory_or_says_why_not(
+    *,
+    neighbor: Neighbor,
+    how: str,
+    block_s: int,
+    warning: str,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    monkeypatch.setattr(collector, "BLOCK_S", block_s)
+    monkeypatch.setattr(collector, "PATIENCE_S", -1)
+    async with ActorTestCluster([Holder], hosts=1) as cluster:
+        for name in "abc":
+            await cluster.client.actor(Holder, name).fill(how)
+        await neighbor.take(cluster, 10)
+        assert len(Part.alive) == (3 if warning else 0)
+    assert ("have not freed" in caplog.text, warning in caplog.text) == (bool(warning), True)
+
+
+@pytest.mark.slow
+async def test_collections_stop_if_they_find_nothing(neighbor: Neighbor, monkeypatch: pytest.MonkeyPatch) -> None:
+    collections: list[None] = []
+    monkeypatch.setattr(gc, "collect", lambda: collections.append(None) or 0)  # type: ignore[func-returns-value]
+    async with ActorTestCluster([Holder], hosts=1) as cluster:
+        for name in "abcde":
+            await cluster.client.actor(Holder, name).fill("plain")
+            await neighbor.take(cluster, 10)
+        assert (len(Plain.ended), len(collections)) == (5, 1)
 
 
 @dataclass

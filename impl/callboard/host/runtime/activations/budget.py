@@ -12,12 +12,15 @@ The budget always includes a part of the memory that is still free, so that a fe
 vain. They lose that protection only if their ordinary attributes, which no estimate covers, may be filling the memory.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from math import inf
 
 from attrs import define
 
+from callboard.util.logs import get_logger
 from callboard.util.memory import MemoryUsage
+
+log = get_logger(__name__)
 
 THRESHOLD = 0.8
 """The share of a limit at which a shortage begins."""
@@ -78,6 +81,7 @@ class MemoryBudget:
     Attributes:
         bytes_max: How many estimated bytes the activations may hold together.
         free_bytes: How far usage was from the nearest limit at the last update.
+        has_grown: Whether the last update has found this process a step larger during a shortage.
     """
 
     def __init__(self, read_memory: Callable[[], Sequence[MemoryUsage]]) -> None:
@@ -85,6 +89,13 @@ class MemoryBudget:
         self._shortages: dict[str, _Shortage] = {}
         self.bytes_max: float = inf
         self.free_bytes: float = inf
+        self.has_grown = False
+        self._limits: dict[str, int] | None = None
+
+    @property
+    def has_read_limits(self) -> bool:
+        """Whether an update has succeeded."""
+        return self._limits is not None
 
     def record_activation(self, *, is_measured: bool) -> None:
         """Record a new activation, and whether its estimate covers all that the actor holds."""
@@ -94,10 +105,14 @@ class MemoryBudget:
 
     def update(self, estimate: Callable[[], int]) -> None:
         """Read the usage, and adjust the budget. Only a shortage calls `estimate` for the bytes of all activations."""
+        self.has_grown = False
         try:
             usages = self._read_memory()
         except OSError:
             return
+        if (limits := {each.name: each.limit for each in usages}) != self._limits:
+            self._limits = limits
+            log.info("following memory limits", limits=_describe(sorted(usages, key=lambda each: each.limit)) or "none")
         held = estimate() if any(each.used >= THRESHOLD * each.limit for each in usages) else 0
         former, self._shortages = self._shortages, {}
         for usage in usages:
@@ -107,11 +122,17 @@ class MemoryBudget:
                     shortage = _Shortage(usage, threshold, usage.own)
                 elif usage.used <= shortage.used - RELIEF * usage.limit:
                     shortage = _Shortage(usage, usage.used, usage.own)
+                own = shortage.own
                 shortage.update(usage, held)
+                self.has_grown |= shortage.own > own
                 self._shortages[usage.name] = shortage
         self.bytes_max = min((each.bytes_max for each in self._shortages.values()), default=inf)
         self.free_bytes = min((each.limit - each.used for each in usages), default=inf)
 
     def describe(self) -> str:
         """Return the limits that are short, for the log."""
-        return ", ".join(f"{name} ({each.first.limit >> 20} MiB)" for name, each in self._shortages.items())
+        return _describe(each.first for each in self._shortages.values())
+
+
+def _describe(usages: Iterable[MemoryUsage]) -> str:
+    return ", ".join(f"{each.name} ({each.limit >> 20} MiB)" for each in usages)
