@@ -23,6 +23,9 @@ def _make_data_dir_option(text: str = "Data directory of a stopped replica.") ->
 def replica() -> None:
     """Replace a replica that lost its disk (embedded engine).
 
+    If a directory is damaged or incomplete, first look for the original, such as a volume that is not mounted.
+    Otherwise move it aside, and keep it until the cluster is healthy.
+
     Use `replace` while the other replicas are serving. If all replicas are stopped, run these commands instead, each on
     the indicated replica's machine and as the user that runs it:
 

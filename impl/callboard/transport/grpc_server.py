@@ -1,9 +1,12 @@
 """The gRPC server, with bounded stream counts."""
 
 import asyncio
+import fcntl
 import logging
-from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
+import time
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from pathlib import Path
 from typing import Any, NoReturn
 from urllib.parse import unquote
 
@@ -43,6 +46,8 @@ IDLE_MS = 60_000
 """Interval of gRPC's idle check. An idle connection is closed after one to two intervals."""
 METHODS_END_MS = 1_000
 """How long `GrpcServer.stop` waits for cancelled handlers to exit."""
+TURN_WAIT_S = 1.0
+"""How long a server waits while other processes bind their ports."""
 METHOD_CANCELLED = Status(Code.CANCELLED, "the method was cancelled")
 """Sent when a handler is cancelled, since gRPC would otherwise leave the client's call hanging."""
 
@@ -64,29 +69,35 @@ class GrpcServer:
         rejected: Rejected | None = None,
     ) -> None:
         mark_grpc_used()
-        check_can_bind(flag, host, port)  # for a clearer error than gRPC's
         self._host = host
         self._started = False
-        self._tls = None if certificates is None else TlsTerminator(certificates, limits.connections, rejected)
-        self._server = grpc_factories.server(options=_server_options(limits))
         self._running: set[asyncio.Task[Any]] = set()
         """The running handler tasks."""
+        with _take_turns() if port else nullcontext():
+            check_can_bind(flag, host, port)  # for a clearer error than gRPC's
+            self._tls = None if certificates is None else TlsTerminator(certificates, limits.connections, rejected)
+            self._server = grpc_factories.server(options=_server_options(limits))
+            self._add_services(services)
+            self.port = self._listen(flag, host, port)
+
+    def _add_services(self, services: Sequence[Service]) -> None:
         for service in services:
             handlers = _build_handlers(service, self._begin)
             if service.has_own_queue:  # gRPC keeps a queue for each registered method, and one for all others
                 self._server.add_registered_method_handlers(service.name, handlers)
             else:
                 self._server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler(service.name, handlers)])
+
+    def _listen(self, flag: str, host: str, port: int) -> int:
         if self._tls is not None:
             self._server.add_insecure_port(self._tls.inner_address)
             self._tls.listen(flag, host, port)
-            self.port = self._tls.port
-            return
+            return self._tls.port
         address = join_host_port(host or "::", port)
         try:
-            self.port = self._server.add_insecure_port(address)
+            return self._server.add_insecure_port(address)
         except RuntimeError as error:
-            # gRPC gives no reason. A port that passed the check above was taken since, as when workers start together.
+            # gRPC gives no reason. Another program has taken the port since the check.
             kind = PortInUseError if port else AddressNotYetError
             raise kind(f"{flag}: cannot listen on {address}: {error}") from None
 
@@ -129,6 +140,27 @@ class GrpcServer:
         self._running.add(task)
         task.add_done_callback(self._running.discard)
         return _ServerCall(context, (self._host, self.port), self._tls)
+
+
+@contextmanager
+def _take_turns() -> Iterator[None]:
+    """Keep other processes of this installation from binding a port meanwhile, unless that takes `TURN_WAIT_S`.
+
+    Workers that start together try the same ports of a range. If one took a port between another's check and its bind,
+    gRPC would print an error, although the other merely goes on to the next port. The lock is on this file, because
+    all workers have it, and it needs no writable directory.
+    """
+    with ExitStack() as stack:
+        with suppress(OSError):  # without the lock, a lost race is only noisy
+            file = stack.enter_context(Path(__file__).open("rb"))
+            deadline_s = time.monotonic() + TURN_WAIT_S
+            while time.monotonic() < deadline_s:
+                with suppress(BlockingIOError):
+                    fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                    stack.callback(fcntl.flock, file, fcntl.LOCK_UN)  # a forked child would keep the file open
+                    break
+                time.sleep(0.002)
+        yield
 
 
 def _server_options(limits: ServerLimits) -> Options:

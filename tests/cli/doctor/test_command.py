@@ -506,7 +506,7 @@ def test_doctor_ignores_replica_links_on_etcd() -> None:
     for reply in replies:
         reply.engine_unreachable, reply.cluster_id = False, f"of-{reply.replica_id}"
     (finding,) = diagnose(DiagnosticReport([ReplicaReport("h:1", reply) for reply in replies]))
-    assert finding.what.startswith("The replicas belong to different clusters: r1 at h:1 to of-r1")
+    assert finding.what.startswith("The replicas belong to different clusters: cluster of-r1 has r1 at h:1;")
     alone = admin_pb2.StatusReply(replica_id="r1", peers_connected=["r2"], leading=True)
     found = DiagnosticReport([ReplicaReport("h:1", alone)], handoff=admin_pb2.HandoffReply())
     assert list_skipped_checks(found) == ["replicas r2: not listed in --address"]
@@ -518,19 +518,14 @@ def test_doctor_ignores_replica_links_on_etcd() -> None:
 def test_separate_clusters_are_not_mistaken_for_one(needs: str, second: str, its_cluster: str) -> None:
     def report(address: str, name: str, cluster: str) -> ReplicaReport:
         reply = admin_pb2.StatusReply(replica_id=name, engine_needs=needs, leading=True, cluster_id=cluster)
+        for other in {"r1", second} - {name}:
+            reply.health.peers.add(replica_id=other, connected=True)
         return ReplicaReport(address, reply)
 
     found = DiagnosticReport([report("h:1", "r1", "a"), report("h:2", second, its_cluster)])
-    summary = f"The replicas belong to different clusters: r1 at h:1 to a, {second} at h:2 to b."
+    summary = f"The replicas belong to different clusters: cluster a has r1 at h:1; cluster b has {second} at h:2."
     assert [each.what for each in diagnose(found)] == [summary] * (its_cluster == "b")
     assert is_serving(found) is (its_cluster != "b")
-    if (needs, second) == ("", "r2"):
-        found.replies["r1"].health.peers.add(
-            replica_id="r2", last_error="it comes with the directory of another cluster"
-        )
-        assert is_serving(found) is (its_cluster != "b"), "r2 does not name r1: it was started as a cluster of its own"
-        found.replies["r2"].health.peers.add(replica_id="r1")
-        assert (is_serving(found), len(diagnose(found))) == (True, 1)
 
 
 @pytest.mark.virtual_time

@@ -6,7 +6,7 @@ import random
 import msgspec
 import pytest
 
-from callboard.consensus.interface import EngineStartError
+from callboard.consensus.interface import EngineStartError, LinkCode
 from callboard.consensus.pysyncobj_engine import identity
 from callboard.consensus.pysyncobj_engine.identity import IDENTITY_FILE, Directory, LinkHello, PeerRejected
 from callboard.consensus.pysyncobj_engine.journal import JOURNAL_FILE, Journal
@@ -85,6 +85,63 @@ def test_foreign_directories_are_rejected() -> None:
         Directory.open(disks["a"], "b", ("a", "c"))
     with pytest.raises(EngineStartError, match="belongs to the group a, b, c, not to a, b, d"):
         Directory.open(disks["a"], "a", ("b", "d"))
+
+
+@pytest.mark.parametrize(("replica_id", "peers"), [("c", ("a", "bb")), ("b", ("a", "c")), ("d", ("e", "f"))])
+@pytest.mark.parametrize("has_journal", [False, True])
+def test_a_directory_that_never_formed_accepts_a_correction(
+    replica_id: str, peers: tuple[str, ...], *, has_journal: bool
+) -> None:
+    crashed, write = True, 0
+    while crashed:
+        disk = SimDisk()
+        mistaken = Directory.open(disk, replica_id, peers).identity
+        if has_journal:  # left by a crash during formation
+            Journal.create(disk, mistaken.directory_id).close()
+        disk.crash_after(write)
+        try:
+            open_directory("c", disk)
+            crashed = False
+        except SimulatedCrash:
+            write += 1
+        disk.revive(power_lost=crashed, choice=random.Random(write))
+        a, b, c = open_directory("a"), open_directory("b"), open_directory("c", disk)
+        for one, other in ((a, b), (a, c), (b, c)):
+            exchange_hellos(one, other)
+        assert exchange_hellos(a, c) == (True, True)
+        assert c.identity.directory_id != mistaken.directory_id
+
+
+@pytest.mark.parametrize("changes", [{}, {"peer_set": 2}, {"replicas": ["a", "b", "d"]}])
+def test_another_cluster_is_named_and_no_disk_is_blamed(changes: dict[str, object]) -> None:
+    (_, production), (_, staging) = form_group(), form_group()
+    with pytest.raises(PeerRejected, match="b and a belong to different clusters") as raised:
+        staging["a"].register_peer(msgspec.structs.replace(production["b"].build_hello(), **changes))
+    assert (raised.value.code, raised.value.changed_replica) == (LinkCode.CLUSTER_MISMATCH, "")
+
+
+def test_a_directory_without_data_never_blames_one_that_has_formed() -> None:
+    leftover = open_directory("a")
+    exchange_hellos(leftover, open_directory("b"))
+    with pytest.raises(PeerRejected) as raised:
+        leftover.register_peer(form_group()[1]["b"].build_hello())
+    assert raised.value.changed_replica == "a"
+
+
+@pytest.mark.parametrize("damage", ["identity", "no identity", "other id", "other list", "other engine"])
+def test_refusals_name_a_remedy_and_change_nothing(damage: str) -> None:
+    disk = form_group()[0]["a"]
+    files = {name: disk.read(name) for name in disk.list_files()}
+    files = {
+        "identity": {**files, IDENTITY_FILE: b"damaged"},
+        "no identity": {JOURNAL_FILE: files[JOURNAL_FILE]},
+        "other engine": {"identity.json": b""},
+    }.get(damage, files)
+    disk = SimDisk(dict(files))
+    own, *peers = {"other id": "bac", "other list": "a"}.get(damage, "abc")
+    with pytest.raises(EngineStartError, match=r"`callboard (replica|resize) --help`"):
+        Directory.open(disk, own, tuple(peers))
+    assert {name: disk.read(name) for name in disk.list_files()} == files
 
 
 def test_nonempty_directory_without_identity_is_rejected() -> None:

@@ -1,5 +1,6 @@
 """Rules that explain missing links between replicas, by the reason codes that the replicas report."""
 
+from collections import defaultdict
 from collections.abc import Iterator
 
 from callboard.cli.doctor.reports import (
@@ -16,6 +17,7 @@ from callboard.protos.generated import admin_pb2
 from callboard.util.text import format_command, quote
 
 DIRECTORY_CODES = frozenset({LinkCode.DIRECTORY_CHANGED, LinkCode.STALE_TICKET})
+ONE_CLUSTER = "If that is intended, as in a resize, give --address the replicas of one cluster only."
 
 
 def check_links(found: DiagnosticReport) -> Iterator[Finding]:
@@ -30,23 +32,50 @@ def check_links(found: DiagnosticReport) -> Iterator[Finding]:
 
 
 def check_separate_clusters(found: DiagnosticReport) -> Iterator[Finding]:
-    """Report replicas of different clusters, unless all have the same peers and a link rule applies."""
+    """Report replicas that belong to different clusters, or else that disagree about who their peers are."""
+    # Neither finding takes a side. The replica that the others outnumber may be the one with the right data.
     replies = {f"{each.reply.replica_id} at {each.address}": each.reply for each in found.reports if each.reply}
-    ids = {name: reply.cluster_id for name, reply in sorted(replies.items()) if reply.cluster_id}
     on_etcd = any(reply.engine_needs for reply in replies.values())
-    groups = {frozenset([one.replica_id, *(peer.replica_id for peer in one.health.peers)]) for one in replies.values()}
-    if len(set(ids.values())) <= 1 or (not on_etcd and len(groups) == 1 and any(check_links(found))):
-        return
-    for name in ids if on_etcd else ():
-        if prefix := replies[name].engine_details.get("prefix"):
-            ids[name] += f" (prefix {prefix})"
-    flags = "--etcd-prefix, and --etcd-endpoints of one etcd" if on_etcd else "--initial-cluster, which names them all"
-    yield Finding(
-        f"The replicas belong to different clusters: {', '.join(f'{name} to {ids[name]}' for name in ids)}.",
-        "If that is intended, as in a resize, give --address the replicas of one cluster only. Otherwise make a backup "
-        f"of each cluster first: all replicas need the same {flags}, and each one that changes its cluster needs an "
-        "empty --data-dir.",
-    )
+    clusters: dict[str, list[str]] = defaultdict(list)
+    groups: dict[str, list[str]] = defaultdict(list)
+    for name, reply in sorted(replies.items()):
+        prefix = reply.engine_details.get("prefix") if on_etcd else None
+        if reply.cluster_id:
+            clusters[reply.cluster_id].append(f"{name} (prefix {prefix})" if prefix else name)
+        groups[", ".join(sorted({reply.replica_id, *(peer.replica_id for peer in reply.health.peers)}))].append(name)
+    # On etcd, --initial-cluster may omit replicas.
+    lists_differ = len(groups) > 1 and not on_etcd and any(reply.health.peers for reply in replies.values())
+    if len(clusters) > 1 and (lists_differ or on_etcd or not any(_check_bootstrap(found))):
+        shown = "; ".join(f"cluster {cluster} has {', '.join(names)}" for cluster, names in clusters.items())
+        if on_etcd:
+            remedy = (
+                "Give all replicas the same --etcd-prefix, and --etcd-endpoints of one etcd. Move aside the data "
+                "directory of each one that changes its cluster."
+            )
+        elif len(groups) > 1:
+            remedy = (
+                "Give all replicas the same --initial-cluster, which names them all, and move aside the data "
+                "directory of each one that changes its cluster."
+            )
+        else:
+            remedy = (
+                "Start the replicas of the other cluster with their original --data-dir and addresses. Only if such "
+                "a directory no longer exists, move the wrong one aside and see `callboard replica --help`."
+            )
+        yield Finding(
+            f"The replicas belong to different clusters: {shown}.",
+            f"{ONE_CLUSTER} Otherwise keep all data directories, and find out which cluster is yours: it need not be "
+            f"the larger one. Back up each cluster that serves. {remedy}",
+        )
+    elif lists_differ:
+        shown = "; ".join(f"{', '.join(names)} list{'s' * (len(names) == 1)} {ids}" for ids, names in groups.items())
+        remedy = f"{ONE_CLUSTER} Otherwise restart them with the same --initial-cluster, which names them all."
+        if formed := format_names([name for names in clusters.values() for name in names]):
+            remedy += (
+                f" A cluster has already formed at {formed}, and its list cannot change. If that list is the wrong "
+                "one, move its data directories aside or, to keep what it holds, see `callboard resize --help`."
+            )
+        yield Finding(f"The replicas disagree about their peers: {shown}.", remedy)
 
 
 def _check_etcd_contact(found: DiagnosticReport) -> Iterator[Finding]:
@@ -59,9 +88,12 @@ def _check_etcd_contact(found: DiagnosticReport) -> Iterator[Finding]:
 def _check_bootstrap(found: DiagnosticReport) -> Iterator[Finding]:
     """Report a group that cannot form because a data directory changed during its first start."""
     replies = found.replies.values()
-    codes = {peer.code for reply in replies for peer in reply.health.peers if not peer.connected}
+    codes = {*DIRECTORY_CODES, LinkCode.CLUSTER_MISMATCH}
+    peers = (peer for reply in replies for peer in reply.health.peers)
+    rejected = {peer.replica_id for peer in peers if not peer.connected and peer.code in codes}
     is_empty = all(reply.term == 0 and reply.commit_index <= 1 for reply in replies)
-    if is_empty and len(replies) > count_replicas(found) // 2 and codes & {*DIRECTORY_CODES, LinkCode.CLUSTER_MISMATCH}:
+    # A replica that takes part in a rejection, but did not respond, may hold the data.
+    if is_empty and len(replies) > count_replicas(found) // 2 and rejected and rejected <= found.replies.keys():
         yield Finding(
             "The replicas have no data and reject each other: a data directory changed after they first connected.",
             "If this is the cluster's first start, stop all replicas, move all their data directories away, and start "
@@ -121,6 +153,8 @@ def _find_lost(found: DiagnosticReport) -> set[str]:
         for peer in reply.health.peers
         if peer.replica_id in replies and not peer.connected and peer.code in DIRECTORY_CODES
     }
+    # A replica that takes part in a cluster has the directory that this cluster expects, whatever another one says.
+    changed -= {name for name, reply in replies.items() if reply.peers_connected}
     return changed | {name for name, reply in replies.items() if _lacks_ticket(reply)}
 
 

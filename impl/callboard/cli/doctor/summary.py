@@ -7,6 +7,7 @@ from callboard.cli.doctor.reports import (
     DiagnosticReport,
     Unanswered,
     count_replicas,
+    find_foreign_replicas,
     find_missing_replicas,
     find_newest,
     find_non_voters,
@@ -107,7 +108,7 @@ def _explain_outage(found: DiagnosticReport) -> str | None:
             return f"{who} rejected this command, so the cluster's status is unknown."
         return "No replica responded, so the cluster's status is unknown. Check --address."
     if any(check_separate_clusters(found)):
-        return "The cluster's status is unknown: replicas of several clusters responded."
+        return "The cluster's status is unknown: the replicas that responded do not form one cluster."
     if found.unconfirmed:
         needed = f"{size // 2 + 1} of its {size} replicas must be running and connected"
         if all(reply.health.never_met for reply in replies.values()):
@@ -177,7 +178,7 @@ def _suggest_salvage(found: DiagnosticReport) -> str:
         if reply.health.data_dir and not reply.engine_needs and not reply.health.never_met
         if name not in find_non_voters(found)
     ]
-    if not left or len(left) > count_replicas(found) // 2:
+    if not left or len(left) > count_replicas(found) // 2 or find_foreign_replicas(found.replies.values()):
         return ""
     _, name, directory = max(left)
     return (

@@ -36,12 +36,19 @@ def check_directory(known: DirectoryIdentity | None, directory: ReplicaDirectory
     if known is None:
         return
     if known.replica_id != replica_id:
-        raise EngineStartError(f"directory {directory.path} belongs to replica {known.replica_id}, not {replica_id}")
+        raise EngineStartError(
+            f"directory {directory.path} belongs to replica {known.replica_id}, not {replica_id}: correct --id or "
+            "--data-dir. A new replica needs a new directory"
+        )
     if known.prefix != prefix:
-        raise EngineStartError(f"directory {directory.path} belongs to etcd prefix {known.prefix}, not {prefix}")
+        raise EngineStartError(
+            f"directory {directory.path} belongs to etcd prefix {known.prefix}, not {prefix}: correct --etcd-prefix "
+            "or --data-dir. To use the new prefix, as for a restore, move the directory aside"
+        )
     if known.went_back:
         raise EngineStartError(
-            f"directory {directory.path} cannot be used because of an earlier error: {known.went_back}"
+            f"directory {directory.path} cannot be used because of an earlier error: {known.went_back}. If "
+            "--etcd-endpoints only named an old copy of etcd, correct it and move the directory aside"
         )
 
 
@@ -71,16 +78,21 @@ async def join_cluster(
         if known is not None:
             raise EngineStartError(
                 f"etcd has no cluster under prefix {keys.prefix}, but directory {directory.path} belongs to cluster "
-                f"{known.cluster_id}: wrong endpoints, or etcd lost its data (then restore a backup)"
+                f"{known.cluster_id}: correct --etcd-endpoints. If etcd has lost its data, move the directory aside "
+                "and restore a backup"
             )
         await bootstrap_cluster(client, keys, str(uuid.uuid4()), timeout_ms=timeout_ms)
         reply = await client.range(keys.identity, timeout_ms=timeout_ms)
     identity = decode(EtcdIdentity, keys.identity, reply.kvs[0].value)
     if identity.format != FORMAT:
-        raise EngineStartError(f"etcd prefix {keys.prefix} has layout {identity.format}, this version reads {FORMAT}")
+        raise EngineStartError(
+            f"etcd prefix {keys.prefix} has layout {identity.format}, this version reads {FORMAT}: run the version of "
+            "callboard that wrote it"
+        )
     if known is not None and known.cluster_id != identity.cluster_id:
         raise EngineStartError(
             f"the directory has cluster id {known.cluster_id}, but etcd prefix {keys.prefix} has {identity.cluster_id}"
+            ": correct --etcd-endpoints or --data-dir. To join the cluster in etcd, move the directory aside"
         )
     if known is None:
         directory.write_identity(DirectoryIdentity(ENGINE, identity.cluster_id, replica_id, keys.prefix))

@@ -6,7 +6,7 @@ import logging
 from collections.abc import Callable
 
 from callboard.consensus.common import LeadershipFeed
-from callboard.consensus.disk import Disk, RealDisk
+from callboard.consensus.disk import RECOVER, Disk, RealDisk
 from callboard.consensus.interface import (
     NOT_JOINED,
     ApplyResult,
@@ -327,7 +327,7 @@ class PysyncobjEngine:
                 trace=self._environment.trace,
             )
         except EngineStartError as error:
-            remedy = "; to recover, see `callboard replica --help`" if isinstance(error, JournalCorrupt) else ""
+            remedy = f"; {RECOVER}" if isinstance(error, JournalCorrupt) else ""
             raise EngineStartError(f"{error}{remedy} [{options.data_dir}]") from error
         self._core.set_eligible(self._eligible)
 

@@ -39,7 +39,15 @@ from pathlib import Path
 
 import msgspec
 
-from callboard.consensus.disk import WITHOUT_STATE, DirectoryLock, Disk, RealDisk, prepare_directory, write_atomically
+from callboard.consensus.disk import (
+    CHECK_ACCESS,
+    WITHOUT_STATE,
+    DirectoryLock,
+    Disk,
+    RealDisk,
+    prepare_directory,
+    write_atomically,
+)
 from callboard.consensus.interface import EngineStartError
 from callboard.consensus.pysyncobj_engine import identity
 from callboard.consensus.pysyncobj_engine.codec import DECODE_ERRORS
@@ -115,7 +123,10 @@ def propose_ticket(own: RaftIdentity, replica_id: str, commit_index: int) -> Tic
     if replica_id not in own.replicas:
         raise EngineStartError(f"{replica_id} is not one of {', '.join(own.replicas)}")
     if not own.formed:
-        raise EngineStartError(f"the group of {own.replica_id} never formed: empty its directories and start again")
+        raise EngineStartError(
+            f"this directory of {own.replica_id} never formed a group: use a replica that has served. If none has, "
+            "move all their data directories aside and start them again"
+        )
     if own.joining:
         raise EngineStartError(f"{own.replica_id} is a replacement that has no vote yet: wait until it has caught up")
     return Ticket(
@@ -215,7 +226,7 @@ def create_directory(path: Path, ticket: Ticket) -> None:
         )
         write_atomically(disk, IDENTITY_FILE, identity.encode(created))
     except OSError as error:
-        raise EngineStartError(f"{path} cannot be written: {error}") from error
+        raise EngineStartError(f"{path} cannot be written: {error}; {CHECK_ACCESS}") from error
     finally:
         lock.release()
 

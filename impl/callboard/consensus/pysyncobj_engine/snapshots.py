@@ -14,7 +14,7 @@ from collections.abc import Callable
 import msgspec
 from attrs import define, field, frozen
 
-from callboard.consensus.disk import NO_DESCRIPTOR, Disk, write_atomically
+from callboard.consensus.disk import NO_DESCRIPTOR, RECOVER, Disk, write_atomically
 from callboard.consensus.interface import EngineStartError
 from callboard.consensus.pysyncobj_engine.codec import DECODE_ERRORS
 from callboard.consensus.pysyncobj_engine.journal import Base, LogEntry
@@ -125,11 +125,12 @@ class SnapshotStore:
         try:
             snapshot = decode(self._disk.read(name))
         except FileNotFoundError:
-            raise EngineStartError(f"the journal depends on {name}, which is missing") from None
+            raise EngineStartError(f"the journal depends on {name}, which is missing; {RECOVER}") from None
         except SnapshotCorrupt as error:
-            raise EngineStartError(f"{name} is damaged: {error}; to recover, see `callboard replica --help`") from error
+            raise EngineStartError(f"{name} is damaged: {error}; {RECOVER}") from error
         if snapshot.base != base:
-            raise EngineStartError(f"{name} contains the wrong snapshot, which ends at entry {snapshot.base.index}")
+            text = f"{name} contains the wrong snapshot, which ends at entry {snapshot.base.index}"
+            raise EngineStartError(f"{text}; {RECOVER}")
         return snapshot
 
     def remove_others(self, base: Base) -> None:

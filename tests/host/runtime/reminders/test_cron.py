@@ -31,6 +31,9 @@ def list_due_times(schedule: str, after: str, count: int) -> list[str]:
         ("30 2 * * * Europe/Berlin", "2026-10-25T01:10Z", ["26 01:30"]),  # between the two occurrences
         ("0 * * * * Europe/Berlin", "2026-10-24T23:30Z", ["25 00:00", "25 01:00", "25 02:00"]),
         ("0 0 29 2 * UTC", "2026-01-01T00:00Z", ["29 00:00"]),
+        (" 0\t9  * * *\tUTC \r", "2026-01-01T00:00Z", ["01 09:00"]),
+        ("@daily Europe/Berlin", "2026-01-01T00:00Z", ["01 23:00", "02 23:00"]),
+        ("@weekly UTC", "2026-01-01T00:00Z", ["04 00:00", "11 00:00"]),
     ],
 )
 def test_schedules_follow_the_wall_clock(schedule: str, after: str, expected: list[str]) -> None:
@@ -44,6 +47,9 @@ def test_schedules_follow_the_wall_clock(schedule: str, after: str, expected: li
         ("0 9 * * * Europe", "'Europe' is not a time zone"),
         ("0 0 9 * * * UTC", "6 fields before the time zone, not 5"),
         ("61 9 * * * UTC", "Bad minute"),
+        ("@daily", "a time zone is missing"),
+        ("@reboot UTC", "'@reboot' is not one of @hourly, "),
+        (" ", "'' is not a time zone"),
     ],
 )
 def test_invalid_schedules_are_reported(schedule: str, text: str) -> None:

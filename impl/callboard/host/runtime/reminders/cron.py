@@ -9,13 +9,23 @@ from datetime import UTC, datetime, timedelta
 
 FIELDS = 5
 """Minute, hour, day of the month, month, day of the week."""
+SHORTHANDS = {
+    "@hourly": "0 * * * *",
+    "@daily": "0 0 * * *",
+    "@midnight": "0 0 * * *",
+    "@weekly": "0 0 * * 0",
+    "@monthly": "0 0 1 * *",
+    "@yearly": "0 0 1 1 *",
+    "@annually": "0 0 1 1 *",
+}
+"""As in crontab(5)."""
 
 
 def compute_next_time_ms(schedule: str, after_ms: int) -> int:
     """Return a schedule's next occurrence, in Unix milliseconds.
 
     Args:
-        schedule: Five cron fields and a time zone, as in "0 9 * * MON-FRI Europe/Berlin".
+        schedule: Five cron fields or a shorthand, and a time zone: "0 9 * * MON-FRI Europe/Berlin" or "@daily UTC".
         after_ms: The result is later than this Unix time.
 
     Raises:
@@ -29,7 +39,13 @@ def compute_next_time_ms(schedule: str, after_ms: int) -> int:
     except ImportError:
         text = "schedules need the package cronsim; install it with: pip install 'callboard[calendar]'"
         raise RuntimeError(text) from None
-    cron, _, zone = schedule.rpartition(" ")
+    *fields, zone = schedule.split() or [""]
+    cron = " ".join(fields)
+    if zone.startswith("@") and not fields:
+        raise ValueError(f"schedule {schedule!r}: a time zone is missing, as in '@daily UTC'")
+    if cron.startswith("@") and cron not in SHORTHANDS:
+        raise ValueError(f"schedule {schedule!r}: {cron!r} is not one of {', '.join(SHORTHANDS)}")
+    cron = SHORTHANDS.get(cron, cron)
     try:
         after = datetime.fromtimestamp(after_ms / 1000, UTC).astimezone(ZoneInfo(zone))
     except ZoneInfoNotFoundError, ValueError, OSError:
