@@ -41,6 +41,14 @@ class OwnedKey:
         """Whether the key is moving, lost or no longer listed. The function should then return."""
         return self._context.leaving
 
+    def lease_remaining_ms(self) -> int:
+        """Return how many milliseconds this process may still serve the key without a renewal; 0 if it is not `held`.
+
+        If another process serves the key, give it this deadline, so that it stops even if this one freezes. A graceful
+        move does not wait for the deadline, so the function must also stop that process before it returns.
+        """
+        return (self._context.lease_remaining_ms() or 0) if self.held else 0
+
     def actor[A: Actor](self, actor_class: type[A], actor_id: str, **options: Unpack[CallOptions]) -> A:
         """Return a reference to an actor on any host. Its calls are not fenced: pass `fence` if the actor needs it.
 
