@@ -313,7 +313,7 @@ CASES: list[tuple[tuple[str, ...], int, str, str]] = [
     (("members", CARTS), 0, "marked, but not a member of namespace carts: h11 (weight)", ""),
     (("cordon", "--label=zone=x", CARTS), 1, "", "no member of namespace carts has labels zone=x"),
     (("cordon", "h1", CARTS), 0, "h1 is cordoned\n", ""),
-    (("uncordon", "h1", CARTS), 0, "h1 may get slots again\n", ""),
+    (("uncordon", "h1", CARTS), 0, "h1 may get its share again\n", ""),
     (("remove", "h11", CARTS), 1, "", "nothing was removed: host h11 is not a member"),
     (("lookup", "Crat", "alice", CARTS), 1, "", "no host of namespace carts hosts actor type Crat"),
     (("lookup", "Cart", "alice"), 1, "", "no namespace default; existing namespaces: carts, empty"),

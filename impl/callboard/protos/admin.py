@@ -4,6 +4,8 @@ from collections import defaultdict
 from collections.abc import Iterable
 from enum import StrEnum
 
+from attrs import frozen
+
 from callboard.core.state.host_history import RECENT_S
 from callboard.core.state.slot_records import Cause, describe_fault
 from callboard.protos.generated import admin_pb2
@@ -25,6 +27,25 @@ class Degradation(StrEnum):
 
     NO_QUORUM = "no_quorum"
     ADMISSIONS_THROTTLED = "admissions_throttled"
+
+
+@frozen
+class Terms:
+    """The words for a namespace's members and for what they own."""
+
+    host: str
+    slot: str
+    work: str
+    """What a member serves, in the plural."""
+
+
+ACTOR_TERMS = Terms("host", "slot", "actors")
+SHARD_TERMS = Terms("agent", "shard", "shards")
+
+
+def get_terms(shards: int) -> Terms:
+    """Return the words for a namespace or member with this shard count, which is 0 for Python hosts."""
+    return SHARD_TERMS if shards else ACTOR_TERMS
 
 
 def explain_fault(member: admin_pb2.Member) -> str:

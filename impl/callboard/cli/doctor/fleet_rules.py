@@ -7,6 +7,7 @@ from callboard.cli.doctor.reports import Finding
 from callboard.cli.printing import format_names
 from callboard.core.durations import format_duration_ms
 from callboard.core.state.versions import Policy
+from callboard.protos.admin import get_terms
 from callboard.protos.generated import admin_pb2
 from callboard.util.addresses import REPLICAS_VARIABLE, is_loopback
 from callboard.util.text import format_command
@@ -30,7 +31,8 @@ def check_leases(namespaces: Sequence[admin_pb2.NamespaceStatus]) -> Iterator[Fi
             yield Finding(
                 f"Namespace {each.name} has a lease of {format_duration_ms(each.settings.lease_ms)}, but the cluster "
                 f"has {hosts:,} hosts. After a replica crash, they may not all reconnect in time.",
-                "A longer lease delays failovers, needs a durable store, and cannot be shortened. To lengthen it:",
+                f"A longer lease delays failovers{'' if each.shards else ', needs a durable store,'} and cannot be "
+                "shortened. To lengthen it:",
                 format_command("callboard namespace set", each.name, lease=format_duration_ms(wanted_ms)),
             )
 
@@ -61,9 +63,13 @@ def check_addresses(members: Sequence[admin_pb2.Member]) -> Iterator[Finding]:
             local[each.namespace].append(each.name)
         elif each.host.address:  # a sidecar has none
             networked[each.namespace] = each.host.address
+    sharded = {each.namespace for each in members if each.host.shards}
     for namespace in sorted(local.keys() & networked.keys()):
+        terms = get_terms(namespace in sharded)
         yield Finding(
-            f"Namespace {namespace} has a host at {networked[namespace]}, but other machines cannot call these hosts, "
-            f"which advertise loopback addresses: {format_names(local[namespace])}.",
-            f"Restart them with the replicas' network address in {REPLICAS_VARIABLE}.",
+            f"Namespace {namespace} has a host at {networked[namespace]}, but other machines cannot call these "
+            f"{terms.host}s, which advertise loopback addresses: {format_names(local[namespace])}.",
+            "Restart them with a network address in --advertise."
+            if namespace in sharded
+            else f"Restart them with the replicas' network address in {REPLICAS_VARIABLE}.",
         )

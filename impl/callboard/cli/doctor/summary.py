@@ -35,7 +35,9 @@ def list_skipped_checks(found: DiagnosticReport) -> list[str]:
         }
         skipped.append(f"replicas {', '.join(sorted(unnamed - found.replies.keys()))}: not listed in --address")
     unasked = [each for each in found.hosts if each.unanswered is Unanswered.NOT_ASKED and each.is_member]
-    if unasked:
+    if services := sorted({each.namespace for each in unasked if each.is_agent}):
+        skipped.append(f"the services of namespace {format_names(services)}: callboard never dials their ports")
+    if unasked := [each for each in unasked if not each.is_agent]:
         skipped.append(f"hosts {format_names([each.name for each in unasked])}: {unasked[0].text}")
     if any(
         each.policy == Policy.BARRIER and each.members for reply in found.replies.values() for each in reply.namespaces
@@ -51,7 +53,7 @@ def list_skipped_checks(found: DiagnosticReport) -> list[str]:
 def list_recent_events(found: DiagnosticReport) -> list[str]:
     """List the last day's host losses and rejected callers that are not current findings."""
     losses = [
-        f"host {each.full_name} was lost {format_times(len(lost))}, last {format_age(lost[-1].ago_s)}: "
+        f"{each.terms.host} {each.full_name} was lost {format_times(len(lost))}, last {format_age(lost[-1].ago_s)}: "
         f"{lost[-1].reason}"
         for each in found.hosts
         if each.departed is not None and not describe_symptom(each, found)
@@ -148,13 +150,15 @@ def summarize(found: DiagnosticReport) -> str:
     if outage := _explain_outage(found):
         return outage
     replies, size, leader = found.replies, count_replicas(found), _name_leader(found)
-    members = [each for each in found.hosts if each.is_member]
+    members = [each for each in found.hosts if each.is_member and not each.is_agent]
     responded = sum(each.health is not None for each in members)
     hosts = f" and {responded} of {len(members)} hosts" if members else ""
     vanished = sum(each.departed is not None and each.departed.has_vanished for each in found.hosts)
     lost = (
         f" In addition, {'one host has' if vanished == 1 else f'{vanished:,} hosts have'} vanished." if vanished else ""
     )
+    if agents := sum(each.is_member and each.is_agent for each in found.hosts):
+        lost = f" {'One agent is a member' if agents == 1 else f'{agents:,} agents are members'}.{lost}"
     if _count_queried(found) < size:
         asked = f"{_count_queried(found)} of {size} replicas{hosts}"
         return f"{SERVES} {leader} leads. Queried {asked}; list the others in --address.{lost}"
