@@ -51,7 +51,9 @@ class Outcomes:
             self.raised.setdefault(name, error)
 
     def check(self, may_always_raise: Collection[str]) -> None:
-        """Raise AssertionError if a method has raised and has never returned, unless it is in `may_always_raise`."""
+        """Raise AssertionError if nothing has run, or if a method not in `may_always_raise` has only ever raised."""
+        if not self.returned and not self.raised:
+            raise AssertionError("nothing was checked, because no actor and no owned key was ever started")
         if names := sorted(self.raised.keys() - self.returned - set(may_always_raise)):
             causes = "".join(f"every run of {name} raised, first with {self.raised[name]}\n" for name in names)
             advice = f"If you expect that, set `may_always_raise = {names}` in the workload."
