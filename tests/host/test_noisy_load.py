@@ -12,8 +12,9 @@ from callboard.core.hosts.balancer import History, plan_swaps
 from callboard.core.state.commands import ConfigureNamespace
 from callboard.core.state.slot_records import Balance, slot_of
 from callboard.core.state.table_view import build_view
-from callboard.host.runtime.load.usage import WINDOW_MS, CpuMeter, UsageReporter
+from callboard.host.runtime.load.cpu_meter import CpuMeter
 from callboard.host.stores.base import ActorKey
+from callboard.placement.usage import WINDOW_MS, UsageReporter
 from callboard.protos.convert import decode_usage
 from tests.support.fleet import Fleet
 

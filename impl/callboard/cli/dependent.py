@@ -1,9 +1,10 @@
 """Run a program that exits with its parent.
 
-Usage: python -I -S dependent.py PARENT SIGNAL PROGRAM ARGUMENTS...
+Usage: python -I -S dependent.py [--detach] PARENT SIGNAL PROGRAM ARGUMENTS...
 
-The kernel sends SIGNAL to the program when the thread that started it exits, even after `kill -9` of PARENT. Imports
-are kept minimal for fast startup.
+The kernel sends SIGNAL to the program when the thread that started it exits, even after `kill -9` of PARENT. With
+--detach, the program gets a session of its own, which `os.posix_spawn` cannot do in every build of Python. Imports are
+kept minimal for fast startup.
 """
 
 import ctypes
@@ -28,14 +29,25 @@ def exit_with_parent(parent: int, number: int = signal.SIGKILL) -> None:
         sys.exit(f"callboard: the parent {parent} died before {sys.argv[0]} was started")
 
 
-def wrap_command(*command: str, number: int = signal.SIGKILL) -> list[str]:
+def wrap_command(*command: str, number: int = signal.SIGKILL, is_detached: bool = False) -> list[str]:
     """Wrap `command` so that it receives signal `number` when this process dies."""
-    return [sys.executable, "-I", "-S", __file__, str(os.getpid()), str(int(number)), *command]
+    return [
+        sys.executable,
+        "-I",
+        "-S",
+        __file__,
+        *["--detach"] * is_detached,
+        str(os.getpid()),
+        str(int(number)),
+        *command,
+    ]
 
 
 def main() -> None:
     """Set the parent-death signal and exec the program."""
-    parent, number, *command = sys.argv[1:]
+    if is_detached := sys.argv[1] == "--detach":
+        os.setsid()
+    parent, number, *command = sys.argv[1 + is_detached :]
     exit_with_parent(int(parent), int(number))
     for ignored_by_python in (signal.SIGPIPE, signal.SIGXFSZ):
         signal.signal(ignored_by_python, signal.SIG_DFL)

@@ -30,8 +30,8 @@ class HostInternals:
     @property
     def awaits_readmission(self) -> bool:
         """Whether the host is still drained for a fault that has ended."""
-        protocol = self._membership.protocol
-        return bool(protocol.drained_for) and not protocol.health.faults
+        drained_for, faults = self._membership.get_faults()
+        return bool(drained_for) and not faults
 
     def count_activations(self) -> int:
         """Return the number of active actors."""

@@ -6,7 +6,6 @@ parent accepts connections only from its descendants.
 
 import os
 import socket
-import struct
 from functools import cache
 from pathlib import Path
 
@@ -16,6 +15,7 @@ from callboard.core.hosts.messages import Hello
 from callboard.protos import convert
 from callboard.transport.tls import TlsFiles
 from callboard.util.logs import get_logger
+from callboard.util.processes import get_peer_process
 
 log = get_logger(__name__)
 
@@ -56,7 +56,7 @@ def connect() -> socket.socket | None:
     found = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     try:
         found.connect(f"\0{address}")
-        if struct.unpack("3i", found.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))[0] != int(process):
+        if get_peer_process(found) != int(process):
             raise OSError("another process has its address")
     except (OSError, ValueError) as error:
         found.close()

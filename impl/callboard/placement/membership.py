@@ -10,10 +10,10 @@ from contextlib import contextmanager
 
 from attrs import define, field
 
-from callboard.core.hosts.connection import ConnectionEffect, ConnectionEvent
+from callboard.core.hosts.connection import ConnectionEffect, ConnectionEvent, Welcomed
 from callboard.core.hosts.host import HostPhase, HostProtocol
 from callboard.core.hosts.host_events import Stopped
-from callboard.core.state.slot_records import HostRecord
+from callboard.core.state.slot_records import HostFault, HostRecord, describe_fault
 from callboard.core.state.table_view import TableView
 from callboard.core.state.tracing import TraceSink
 from callboard.core.state.versions import Policy
@@ -25,8 +25,11 @@ from callboard.system import System
 from callboard.transport.tls import CertificateReloader
 from callboard.util.changes import ChangeNotifier
 from callboard.util.logs import get_logger
+from callboard.util.tracebacks import sanitize_text
 
 log = get_logger(__name__)
+
+FAULT_LENGTH_MAX = 200
 
 
 @define(eq=False, repr=False, slots=False, kw_only=True)
@@ -63,6 +66,8 @@ class Membership:
     _awaited: int = field(init=False, default=0)
     """How many tasks await `stopped`."""
     _changes: ChangeNotifier = field(init=False, factory=ChangeNotifier)
+    _fault: str | None = field(init=False, default=None)
+    """What the application has reported."""
 
     @contextmanager
     def expect_join(self) -> Iterator[None]:
@@ -86,8 +91,8 @@ class Membership:
             namespace=self._namespace,
             policy=self._policy,
             record=record,
-            apply_effect=self._apply_effect,
-            load=self._load,
+            apply_effect=self._follow,
+            load=self._report_load,
             create_claim=self._create_claim,
             certificates=self._certificates,
             system=self._system,
@@ -183,6 +188,46 @@ class Membership:
         if self._runner is None:
             return False, 0
         return self._runner.connected, self.protocol.lease_remaining_ms(self._system.clock.now_ms())
+
+    # -- health ------------------------------------------------------------------------------------------
+
+    def report_fault(self, reason: str | None) -> None:
+        """Tell the leader why the application cannot serve, or with None, that it can again. Any thread may call it."""
+        before, self._fault = self._fault, None if reason is None else sanitize_text(reason[:FAULT_LENGTH_MAX])
+        if self._runner is not None:
+            self.protocol.has_application_fault = reason is not None
+        if before is None and reason is not None:
+            log.warning("the application reports a fault", reason=self._fault)
+        elif before is not None and reason is None:
+            log.warning("the application no longer reports a fault")
+
+    def get_faults(self) -> tuple[str, tuple[HostFault, ...]]:
+        """Return the fault for which the host is drained (empty if none), and those that it has found itself."""
+        if self._runner is None:
+            return "", ()
+        reported = () if self._fault is None else (HostFault.APPLICATION,)
+        return self.protocol.drained_for, (*self.protocol.health.faults, *reported)
+
+    def explain_unready(self) -> str | None:
+        """Return why the host cannot serve now, or None. Any thread may call it."""
+        drained_for, faults = self.get_faults()
+        if drained_for:
+            return f"this host is drained automatically: {describe_fault(drained_for)}"
+        if self.get_contact()[1] == 0:
+            store = "" if self._create_claim is None else " or its state store"
+            return f"this host has not joined, or has lost its lease{store}"
+        return f"this host is faulty: {describe_fault(faults[0])}" if faults else None
+
+    def _follow(self, effect: ConnectionEffect) -> None:
+        if isinstance(effect, Welcomed):  # each incarnation has its own state machine
+            self.protocol.has_application_fault = self._fault is not None
+        self._apply_effect(effect)
+
+    def _report_load(self) -> host_pb2.Load:
+        load = self._load()
+        if (fault := self._fault) is not None:
+            load.problems.append(f"its application reports a fault: {fault!r}")
+        return load
 
     # -- placement, for the runtime ----------------------------------------------------------------------
 

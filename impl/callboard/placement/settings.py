@@ -7,8 +7,15 @@ from collections.abc import Mapping
 
 from attrs import frozen
 
+from callboard.system import Clock
 from callboard.transport.identity import ClientIdentity, HostIdentity, Identity
-from callboard.transport.tls import CertificateReloader, TlsFileError, TlsFiles
+from callboard.transport.tls import (
+    CertificateReloader,
+    TlsFileError,
+    TlsFiles,
+    check_certificate_dates,
+    check_own_certificate,
+)
 from callboard.util.addresses import (
     NAMESPACE_VARIABLE,
     REPLICA_DEFAULT,
@@ -72,8 +79,10 @@ def choose_tls(tls: HostTls | None, environment: Mapping[str, str]) -> HostTls |
     return HostTls(*files)
 
 
-def choose_namespace(namespace: str | None, tls: TlsFiles | None, environment: Mapping[str, str]) -> str:
-    """Return `namespace`, or else the environment's, the certificate's or "default". Raises SettingError."""
+def choose_namespace(
+    namespace: str | None, tls: TlsFiles | None, environment: Mapping[str, str], default: str = "default"
+) -> str:
+    """Return `namespace`, or else the environment's, the certificate's or `default`. Raises SettingError."""
     if namespace is not None:
         return check_namespace(namespace)
     try:
@@ -86,7 +95,7 @@ def choose_namespace(namespace: str | None, tls: TlsFiles | None, environment: M
         except SettingError as error:
             raise SettingError(f"{NAMESPACE_VARIABLE}: {error}") from None
     identity = None if tls is None else CertificateReloader(tls).identity()
-    return identity.namespace if isinstance(identity, CALLERS) else "default"
+    return identity.namespace if isinstance(identity, CALLERS) else default
 
 
 def make_default_name(address: str, workload: str) -> str:
@@ -117,6 +126,26 @@ def check_certificate(certificates: CertificateReloader, namespace: str, host: s
     if identity != needed and (host is not None or not may_call(identity, namespace)):
         text = f"certificate {certificates.files.certificate} identifies {identity}, not {needed}"
         raise TlsFileError(f"{text} ({names[0]}): issue a new one with `callboard certificates`")
+
+
+def inspect_own_certificate(tls: TlsFiles | None, identity: HostIdentity | None, clock: Clock) -> tuple[int, list[str]]:
+    """Return the certificate's expiry time in Unix seconds (0 without TLS) and a list of its problems.
+
+    Args:
+        tls: The certificate files.
+        identity: That which a host needs. None for a router, which can use any certificate of its namespace.
+        clock: The process's clock.
+    """
+    if tls is None:
+        return 0, []
+    now_s = clock.wall_ms() / 1000
+    if identity is None:
+        not_after_s, problems = check_certificate_dates(tls.certificate, now_s)
+    else:
+        not_after_s, problems = check_own_certificate(tls, now_s, identity)
+    return not_after_s, [
+        f"the certificate of {identity or 'this router'}, {tls.certificate}, {each}" for each in problems
+    ]
 
 
 def may_call(identity: Identity | None, namespace: str) -> bool:

@@ -14,7 +14,7 @@ from callboard.placement.quorum_probe import AddressLearner, find_replica
 from callboard.protos import convert
 from callboard.protos.generated import host_pb2
 from callboard.system import System
-from callboard.transport import StatusError, StreamCall
+from callboard.transport import Code, StatusError, StreamCall
 from callboard.transport.tls import CertificateReloader
 from callboard.util.addresses import add_advice
 from callboard.util.changes import ChangeNotifier
@@ -63,9 +63,14 @@ class TableWatch:
         cluster: Sequence[str],
         certificates: CertificateReloader | None,
         system: System,
-        installed: Callable[[TableView, int], None],
+        installed: Callable[[TableView, int], None] = lambda _view, _leave_ms: None,
+        *,
+        may_be_missing: bool = False,
     ) -> None:
-        """Create the watch. `installed` receives each new table and the namespace's `leave_ms`."""
+        """Create the watch. `installed` receives each new table and the namespace's `leave_ms`.
+
+        With `may_be_missing`, the watch does not warn while the namespace has yet to be created.
+        """
         self.namespace = namespace
         self._system = system
         # Start at a random replica, so that a frozen one delays only a few routers.
@@ -73,6 +78,7 @@ class TableWatch:
         self._certificates = certificates
         self._learner = AddressLearner(self._replicas, system, certificates)
         self._installed = installed
+        self._may_be_missing = may_be_missing
         self._changes = ChangeNotifier()
         self.view: TableView | None = None
         """The newest table; None before the first."""
@@ -140,6 +146,7 @@ class TableWatch:
         while True:
             watched_before = self.watched
             candidates: Sequence[str] = ()
+            is_expected = False
             try:
                 await self._watch_at(address)
                 self.last_error = f"{address} has lost its leader"
@@ -149,12 +156,13 @@ class TableWatch:
                 self.last_error = f"{address}: {add_advice(reason) or 'silent'}"
                 if isinstance(error, StatusError) and self._replicas.follow(error.status.addresses):
                     failures = 0
+                is_expected = self._may_be_missing and isinstance(error, StatusError) and error.code is Code.NOT_FOUND
                 if isinstance(error, TimeoutError):
                     candidates = [each for each in self._replicas.addresses if each != address]
             log.debug("a watch ended", namespace=self.namespace, reason=self.last_error)
             knew_leader = self.watched is not None and self.watched is not watched_before and self.watched.leader_known
             failures = 0 if knew_leader else failures + 1
-            if failures >= len(self._replicas):
+            if failures >= len(self._replicas) and not is_expected:
                 self._warn_of_no_contact()
             await asyncio.sleep(0.05 if address in self._replicas.former else min(0.05 * 2 ** min(failures, 5), 1.0))
             address = await self._probe(candidates) or self._replicas.next(avoid=address)

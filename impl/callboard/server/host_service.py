@@ -440,7 +440,6 @@ class HostService:
             leader_known=self._group.leader_id() is not None,
             leave_ms=min(namespace.settings.leave_ms, convert.DURATION_MS_MAX),
             silence_ms=min(watch_timeout_ms(namespace.policy, namespace.settings), convert.DURATION_MS_MAX),
-            feature_level=self._group.state.feature_level,
             replicas=self._directory.get(request.addresses_given),
         )
         return update.SerializeToString()

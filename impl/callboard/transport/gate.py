@@ -27,6 +27,10 @@ OTHER_USERS_ADVICE = (
     "To admit every user of this machine, use `callboard dev --all-users`, or start replicas with `callboard serve "
     f"--listen-address {LOOPBACK}` and hosts with {LISTEN_VARIABLE}={LOOPBACK}:0. To admit only some, use TLS"
 )
+OTHER_USER = (
+    "without TLS, a process on its default address admits only its own user (uid {own}) and root, and {found}. "
+    + OTHER_USERS_ADVICE
+)
 
 
 @frozen
@@ -67,11 +71,13 @@ class Gate:
 
     Attributes:
         access: Who is admitted.
+        other_user: The refusal of another user, with the fields `own`, a uid, and `found`, a clause.
         peers: The names or IP addresses of other machines that are admitted as well.
     """
 
     access: Access
     peers: tuple[str, ...] = ()
+    other_user: str = OTHER_USER
     _rejections: RejectionThrottle = field(init=False, factory=RejectionThrottle, eq=False, repr=False)
 
     async def check(self, client: SocketAddress | None, server: SocketAddress) -> Refusal | None:
@@ -94,7 +100,8 @@ class Gate:
         if self.access is Access.ANYONE:
             return None
         if is_loopback(client[0]):
-            return _check_user(client, server) if self.access is Access.OWN_USER and can_find_owners() else None
+            is_checked = self.access is Access.OWN_USER and can_find_owners()
+            return _check_user(client, server, self.other_user) if is_checked else None
         for peer in self.peers:
             with suppress(socket.gaierror):  # the name of a stopped container does not resolve
                 if client[0] in await resolve(peer, must_exist=True):
@@ -102,7 +109,7 @@ class Gate:
         return OTHER_MACHINE
 
 
-def _check_user(client: SocketAddress, server: SocketAddress) -> Refusal | None:
+def _check_user(client: SocketAddress, server: SocketAddress, template: str) -> Refusal | None:
     """Return why the user who owns the client's socket is refused, if so."""
     own = os.geteuid()
     try:
@@ -118,5 +125,4 @@ def _check_user(client: SocketAddress, server: SocketAddress) -> Refusal | None:
         if error.errno in SHORTAGES:
             return Refusal(f"the server cannot check this client's user now: {error.strerror}", is_temporary=True)
         found = f"this kernel does not say who a client is ({error.strerror})"
-    rule = f"without TLS, a process on its default address admits only its own user (uid {own}) and root"
-    return Refusal(f"{rule}, and {found}. {OTHER_USERS_ADVICE}")
+    return Refusal(template.format(own=own, found=found))

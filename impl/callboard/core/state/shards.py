@@ -53,17 +53,30 @@ def find_shards_problem(name: str, namespace: HostNamespace, host: HostRecord) -
     """Return a one-line error with the remedy if the host's shard count is not the namespace's, otherwise None."""
     if (host.shards or 0) == namespace.shards:
         return find_agent_problem(host, namespace.policy)
-    delete = format_command("callboard namespace delete", name)
     if not host.shards:
         return f"namespace {name} is for agents, with {namespace.shards} shards: give this host another `namespace=`"
-    if not namespace.shards:
+    return find_count_mismatch(name, namespace.shards, host.shards)
+
+
+def find_count_mismatch(name: str, shards: int, declared: int) -> str | None:
+    """Return a one-line error with the remedy if an agent cannot use a namespace, otherwise None.
+
+    Args:
+        name: The namespace's name.
+        shards: Its count, which is 0 for actors.
+        declared: The agent's count. One that only routes may give 0, which fits any.
+    """
+    delete = format_command("callboard namespace delete", name)
+    if not shards:
         return (
             f"namespace {name} is for Python hosts: give this agent another --namespace. If the namespace is unused, "
             f"you can instead run: {delete}"
         )
+    if declared in {0, shards}:
+        return None
     return (
-        f"agent {host.name} has --shards {host.shards}, but namespace {name} has {namespace.shards}, which cannot "
-        f"change. Use --shards {namespace.shards} or another --namespace, or stop all of its agents and run: {delete}"
+        f"this agent has --shards {declared}, but namespace {name} has {shards}, which cannot change. "
+        f"Use --shards {shards} or another --namespace, or stop all of its agents and run: {delete}"
     )
 
 

@@ -3,7 +3,6 @@
 from collections import Counter, deque
 from collections.abc import Callable, Iterable
 
-from callboard.core.state.slot_records import HostFault, describe_fault
 from callboard.host.client.pool import ConnectionPool
 from callboard.host.common.errors import StoreTakenError
 from callboard.host.common.limits import Stats
@@ -11,11 +10,12 @@ from callboard.host.runtime.activations.activation import NAMED_MAX, Activation
 from callboard.host.settings import Endpoint
 from callboard.host.stores.base import StateStore
 from callboard.placement.membership import Membership
+from callboard.placement.settings import inspect_own_certificate
 from callboard.placement.stalls import Stalls, get_loop_stalls, list_recent_stalls
 from callboard.protos.generated import actors_pb2
 from callboard.system import Clock
 from callboard.transport.identity import HostIdentity
-from callboard.transport.tls import TlsFiles, check_own_certificate
+from callboard.transport.tls import TlsFiles
 
 RECENT_MS = 60_000
 """The window over which a report counts turns and failed calls."""
@@ -67,31 +67,14 @@ class Health:
         if now_ms - self._samples[-1][0] >= SAMPLE_MS:
             self._samples.append((now_ms, turns, self._stats.failed_calls.copy()))
 
-    def get_faults(self) -> tuple[str, tuple[HostFault, ...]]:
-        """Return the fault for which the host is drained (empty if none), and those that its last probes found."""
-        if not self._membership.has_started:
-            return "", ()
-        protocol = self._membership.protocol
-        return protocol.drained_for, protocol.health.faults
-
     def explain_unready(self) -> str | None:
         """Return why the host cannot serve actors now, or None. Any thread may call it."""
-        if self.is_stopping:
-            return "this host is shutting down"
-        drained_for, faults = self.get_faults()
-        if drained_for:
-            return f"this host is drained automatically: {describe_fault(drained_for)}"
-        if self._membership.get_contact()[1] == 0:
-            return "this host has not joined, or has lost its lease or its state store"
-        return f"this host is faulty: {describe_fault(faults[0])}" if faults else None
+        return "this host is shutting down" if self.is_stopping else self._membership.explain_unready()
 
     def inspect_certificate(self) -> tuple[int, list[str]]:
         """Return the certificate's expiry time in Unix seconds (0 without TLS) and a list of its problems."""
-        if self._tls is None:
-            return 0, []
         identity = HostIdentity.for_host(self._namespace, self._endpoint.name)
-        not_after_s, problems = check_own_certificate(self._tls, self._clock.wall_ms() / 1000, identity)
-        return not_after_s, [f"the certificate of {identity}, {self._tls.certificate}, {each}" for each in problems]
+        return inspect_own_certificate(self._tls, identity, self._clock)
 
     def report(self) -> actors_pb2.HostHealth:
         """Build the response for `callboard doctor`."""

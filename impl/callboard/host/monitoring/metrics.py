@@ -9,33 +9,23 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 
-from aiohttp import web
-from prometheus_client import CollectorRegistry
-from prometheus_client.aiohttp import make_aiohttp_handler
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from callboard.core.state.slot_records import HostFault
 from callboard.host.common.limits import Stats
 from callboard.host.common.stats import CallStats
 from callboard.host.monitoring.health import Health
 from callboard.host.runtime.owned.supervisor import KeySupervisor
 from callboard.host.runtime.turns.blocks import TurnBlocks
 from callboard.host.settings import PORT_RETRY_S
+from callboard.placement.membership import Membership
+from callboard.placement.monitoring import collect_certificate, collect_membership
 from callboard.placement.settings import parse_port_range
-from callboard.transport.http import PROBES, HttpPort
+from callboard.transport.http import HttpPort
 from callboard.transport.listener import AddressError, PortInUseError
-from callboard.transport.tls import CertificateReloader
 from callboard.util.logs import get_logger
 
 log = get_logger(__name__)
-
-CONNECTIONS_MAX = 16
-"""Limit on pending connections to the metrics port. Exceeding it closes the oldest."""
-
-
-type Contact = Callable[[], tuple[bool, int | None]]
-"""Returns whether a stream to a replica is open, and the remaining lease in milliseconds (None if unlimited)."""
 
 type Deliveries = Callable[[], tuple[int, int]]
 """See `ReminderDelivery.count_running`."""
@@ -48,7 +38,7 @@ class HostMetrics(Collector):
         self,
         stats: Stats,
         calls: CallStats,
-        contact: Contact,
+        membership: Membership,
         reminders: Deliveries,
         health: Health,
         *,
@@ -63,21 +53,14 @@ class HostMetrics(Collector):
         self._health = health
         self._stats = stats
         self._calls = calls
-        self._contact = contact
+        self._membership = membership
         self._reminders = reminders
 
     def collect(self) -> Iterable[Metric]:
         """Yield the metrics for one scrape."""
         stats, calls = self._stats, self._calls
-        connected, lease_ms = self._contact()
-        yield GaugeMetricFamily(
-            "callboard_host_connected", "1 while a stream to a replica is open", value=float(connected)
-        )
-        yield GaugeMetricFamily(
-            "callboard_host_lease_remaining_seconds",
-            "Time until the lease expires unless it is renewed; 0 if the host is not serving",
-            value=float("inf") if lease_ms is None else lease_ms / 1000,
-        )
+        yield from collect_membership(self._membership, is_healthy=self._failure() is None)
+        yield from collect_certificate(*self._health.inspect_certificate())
         running = GaugeMetricFamily(
             "callboard_host_reminder_deliveries",
             "Reminder deliveries in progress; waiting and long-running ones do not count toward deliveries_max",
@@ -132,43 +115,6 @@ class HostMetrics(Collector):
         yield from (failed, shed, stalls)
         what = "Outgoing calls that were not served or got no reply"
         yield CounterMetricFamily("callboard_host_unanswered_calls", what, self._calls.unanswered)
-        what = "1 while /healthz passes; 0 if the host must be restarted to accept connections"
-        yield GaugeMetricFamily("callboard_host_healthy", what, float(self._failure() is None))
-        what = "1 while the host is drained for this fault, or its own probes find it"
-        faulty = GaugeMetricFamily("callboard_host_fault", what, labels=["fault"])
-        drained_for, faults = self._health.get_faults()
-        for fault in HostFault:
-            faulty.add_metric([fault.value], fault in {drained_for, *faults})
-        yield faulty
-        not_after_s, problems = self._health.inspect_certificate()
-        what = "Problems that cause, or will soon cause, peers to reject the host's certificate"
-        yield GaugeMetricFamily("callboard_host_certificate_problems", what, len(problems))
-        name = "callboard_host_certificate_expiry_timestamp_seconds"
-        yield GaugeMetricFamily(name, "When the host's certificate expires", not_after_s or None)
-
-    def create_port(self, certificates: CertificateReloader | None) -> HttpPort:
-        """Create an HTTP server for /healthz, /readyz and, on any other path, the metrics.
-
-        Args:
-            certificates: If given, scraping the metrics requires a client certificate.
-
-        Returns:
-            The server, not yet listening.
-        """
-        registry = CollectorRegistry()
-        registry.register(self)
-
-        async def probe(request: web.Request) -> web.Response:
-            if reason := self._failure():
-                return web.Response(status=503, text=f"{reason}\n")
-            if request.path != "/healthz" and (reason := self._health.explain_unready()):
-                return web.Response(status=503, text=f"{reason}\n")
-            return web.Response(text="ok\n")
-
-        port = HttpPort(certificates, connections_max=CONNECTIONS_MAX, probes=True)
-        port.router.add_routes(web.get(path, probe) for path in sorted(PROBES))
-        port.router.add_get("/{path:.*}", make_aiohttp_handler(registry))
-        return port
 
 
 async def start_port(server: HttpPort, address: str) -> asyncio.Task[None] | None:

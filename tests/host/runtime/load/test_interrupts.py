@@ -23,11 +23,11 @@ from callboard.core.state.slot_records import HandoffSettings
 from callboard.host import Actor, CallError, MemoryStore, TurnBlockedError, method, persistent
 from callboard.host.execution.turn import Turn
 from callboard.host.runtime.load import interrupts
+from callboard.host.runtime.load.cpu_meter import CpuMeter
 from callboard.host.runtime.load.fair_queue import FairQueue
 from callboard.host.runtime.load.interrupts import SIGNAL, Schedule, StepJudge, end_protection, protect_lease
 from callboard.host.runtime.load.monitor import TurnMonitor
 from callboard.host.runtime.load.running_step import Step, find_step
-from callboard.host.runtime.load.usage import CpuMeter
 from callboard.host.stores.base import ActorKey, Commit
 from callboard.system import System
 from callboard.testing import ActorTestCluster

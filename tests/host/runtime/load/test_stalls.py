@@ -9,9 +9,9 @@ import pytest
 from callboard.host import ActorKey
 from callboard.host.execution.turn import Turn
 from callboard.host.runtime.load import watchdog
+from callboard.host.runtime.load.cpu_meter import CpuMeter
 from callboard.host.runtime.load.fair_queue import FairQueue
 from callboard.host.runtime.load.monitor import TurnMonitor
-from callboard.host.runtime.load.usage import CpuMeter
 from callboard.placement.stalls import StallDetector, get_loop_stalls
 from callboard.system import System
 from callboard.util.timer_queue import TimerQueue

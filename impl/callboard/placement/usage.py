@@ -1,8 +1,4 @@
-"""Measures the load in a host's slots, for the leader's balancer (core/hosts/balancer.py).
-
-An actor's CPU time is the time for which its turns hold the event loop. Admission control already measures that, in
-whole milliseconds, so short turns are sampled: each tick of the clock is charged to the step during which it fell.
-"""
+"""Reports the load in a host's slots, for the leader's balancer (core/hosts/balancer.py)."""
 
 from collections import Counter, defaultdict, deque
 from collections.abc import Iterable, Iterator, Mapping
@@ -10,10 +6,9 @@ from itertools import islice
 from typing import Protocol
 
 from callboard.core.hosts.balancer import CORE, LISTED_MAX, iter_owned
+from callboard.core.hosts.host import HostProtocol
 from callboard.core.state.slot_records import SlotTable, slot_of
 from callboard.core.state.table_view import TableView
-from callboard.host.runtime.activations.grants import Placement
-from callboard.host.stores.base import ActorKey
 from callboard.protos.generated import host_pb2
 from callboard.system import Clock
 
@@ -37,22 +32,19 @@ class KeyList(Protocol):
         """Return the number of keys in each slot."""
 
 
-class CpuMeter:
-    """Counts CPU time by actor."""
-
-    def __init__(self) -> None:
-        self._used_ms: defaultdict[_Actor, int] = defaultdict(int)
-
-    def record(self, key: ActorKey, cpu_ms: int) -> None:
-        """Charge a step of a turn to its actor."""
-        # A window has at most one actor for each millisecond, but it only ends at a renewal, which may never come.
-        if len(self._used_ms) < 2 * WINDOW_MS:
-            self._used_ms[key.actor_type, key.actor_id] += cpu_ms
+class Meter(Protocol):
+    """Measures CPU time."""
 
     def take(self) -> Mapping[_Actor, int]:
-        """Return the milliseconds that each actor has used since the last call."""
-        used_ms, self._used_ms = self._used_ms, defaultdict(int)
-        return used_ms
+        """Return the milliseconds that each actor has used since the last call. A shard's id is its number."""
+
+
+class Member(Protocol):
+    """A member of a namespace."""
+
+    @property
+    def protocol(self) -> HostProtocol:
+        """The state machine of its current incarnation."""
 
 
 class UsageReporter:
@@ -64,7 +56,7 @@ class UsageReporter:
     """
 
     def __init__(
-        self, clock: Clock, placement: Placement, meter: CpuMeter, kinds: Iterable[str], keys: Mapping[str, KeyList]
+        self, clock: Clock, placement: Member, meter: Meter, kinds: Iterable[str], keys: Mapping[str, KeyList]
     ) -> None:
         self._clock = clock
         self._placement = placement
@@ -93,17 +85,17 @@ class UsageReporter:
             self._windows.clear()
             self._meter.take()
         elif now_ms >= self._began_ms + WINDOW_MS:
-            self._end_window(now_ms, view.slot_bits)
+            self._end_window(now_ms, view)
         self._usage = self._build(view)
         return self._usage
 
-    def _end_window(self, now_ms: int, slot_bits: int) -> None:
+    def _end_window(self, now_ms: int, view: TableView) -> None:
         duration_ms, self._began_ms, self._hottest = now_ms - self._began_ms, now_ms, None
         window = Counter[_Slot]()
         most_ms = 0
         for (kind, actor_id), ms in self._meter.take().items():
             if kind not in self._keys:
-                window[kind, slot_of(kind, actor_id, slot_bits)] += ms
+                window[kind, int(actor_id) if view.shards else slot_of(kind, actor_id, view.slot_bits)] += ms
                 if ms > most_ms:
                     most_ms, cpu = ms, CORE * ms // duration_ms
                     self._hottest = host_pb2.HotActor(actor_type=kind, actor_id=actor_id, cpu=cpu)
