@@ -351,3 +351,22 @@ async def test_readmission_without_backoff_is_detected(without_store: set[str]) 
 async def test_renewing_lease_of_unresponsive_drained_host_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     with inject_bug(BUGS["unresponsive_hosts_keep_their_lease"]), pytest.raises(AssertionError):
         await test_unresponsive_drained_host_is_not_renewed(monkeypatch)
+
+
+@pytest.mark.slow
+async def test_a_host_that_reports_a_fault_is_drained_until_it_recovers() -> None:
+    async with ActorTestCluster([Worker], hosts=3) as cluster:
+        host = cluster.hosts[name := cluster.owner(Worker, "a")]
+        with pytest.raises(TypeError, match="neither a string nor None"):
+            host.report_fault(OSError())
+        host.report_fault("the disk is full\n\udc80")
+        assert not host.is_ready
+        await cluster.advance(8000)
+        assert list_drained(cluster) == {name: "application"}
+        assert await cluster.client.actor(Worker, "a").answer() == 1
+        assert cluster.owner(Worker, "a") != name
+        (problem,) = cluster.replicas[cluster.log.leader or ""].leader_epoch.leader_runners[NAMESPACE].problems()
+        assert "its application reports a fault: 'the disk is full" in problem
+        host.report_fault(None)
+        await cluster.advance(30_000)
+        assert (list_drained(cluster), host.is_ready, cluster.owner(Worker, "a")) == ({}, True, name)
