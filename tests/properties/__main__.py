@@ -3,12 +3,14 @@
 The verdict follows a summary of what they exercised, or a shrunk counterexample.
 The exit code is 1 if a property is violated, or if a search has never reached what it is about.
 With --bug, it is 1 if the bug is not found.
+The last line names a file with the output.
 """
 
 import difflib
 import os
 import random
 import re
+import shlex
 import sys
 import textwrap
 from collections import Counter, defaultdict
@@ -23,6 +25,7 @@ from tests.properties.cluster.shrink import replay
 from tests.properties.reference.machines import find_machine, find_walk
 from tests.properties.search import MACHINES, NAMES, ON_ANY_STORE, STORES, Batch, Task, plan_batches, search
 from tests.properties.store_walks import STORE_WALKS
+from tests.properties.transcript import Say, keep_transcript
 from tests.properties.verdict import WIDTH, find_unexercised, format_verdict
 from tests.seeded_bugs.claims import collect_claims
 
@@ -81,14 +84,51 @@ def format_counterexample(batch: Batch) -> str:
     return "\n".join(lines)
 
 
-def _report_failure(task: Task, batch: Batch, examples: int, cpu_s: float) -> None:
-    click.echo(f"\n{format_counterexample(batch)}\n")
+def _format_command(names: Sequence[str], seed: int, bug: str | None, store: str | None) -> str:
+    options = {"ONLY": " ".join(names), "SEED": str(seed), "BUG": bug, "DB": store}
+    return " ".join(["make properties", *(f"{name}={shlex.quote(value)}" for name, value in options.items() if value)])
+
+
+def _report_failure(say: Say, task: Task, batch: Batch, examples: int, cpu_s: float) -> None:
+    say(f"\n{format_counterexample(batch)}\n")
     shrunk = f"; shrunk in {batch.shrink_s:.0f}" if task.name in MACHINES else ""
-    click.echo(f"Found in {examples} examples and {cpu_s:.0f} CPU seconds{shrunk}.")
-    options = f" BUG={task.bug}" * bool(task.bug) + f" DB={task.store}" * bool(task.store)
-    click.echo(f"Repeat: make properties ONLY={task.name} SEED={task.seed}{options}")
+    say(f"Found in {examples} examples and {cpu_s:.0f} CPU seconds{shrunk}.")
+    say(f"Repeat: {_format_command([task.name], task.seed, task.bug, task.store)}")
     if task.bug and task.name == "cluster" and (violation := replay(batch.steps[1:-1])):  # only workers have the bug
         raise click.ClickException(f"these steps also fail without the seeded bug:\n{violation}")
+
+
+def _run_searches(
+    say: Say, names: Sequence[str], *, time_ms: int | None, bug: str | None, db: str | None, seed: int, jobs: int
+) -> bool:
+    """Search up to the first counterexample, and print the verdict. Return whether there is one."""
+    totals = {name: Counter[str]() for name in names}
+    reached, examples, cpu_s = Counter[str](), Counter[str](), defaultdict[str, float](float)
+    say(textwrap.fill(f"Searching: {', '.join(totals)}", WIDTH, break_on_hyphens=False))
+    with closing(search(plan_batches(list(totals), seed, time_ms, cpu_s), jobs, bug, db)) as batches:
+        for task, batch in batches:
+            totals[task.name].update(batch.counts)
+            reached.update(batch.reached)
+            cpu_s[task.name] += batch.search_s
+            examples[task.name] += batch.counts["examples"]
+            if batch.failure:
+                _report_failure(say, task, batch, examples[task.name], sum(cpu_s.values()))
+                say(f"\n{format_verdict(examples, (task.name, batch.failure.partition(':')[0]))}")
+                return True
+            say(f"seed {task.seed}: {task.name} passed {examples[task.name]} examples so far")
+    say(f"\nNo property was violated in {sum(cpu_s.values()):.0f} CPU seconds. Exercised:")
+    for name, counts in totals.items():
+        say(_format_counts(name, counts))
+    if reached:
+        say(f"\n{format_situations(reached, examples['cluster'])}")
+    unexercised = find_unexercised(totals)
+    say(f"\n{format_verdict({name: count for name, count in examples.items() if name not in unexercised})}")
+    if bug:
+        raise click.ClickException(f"{bug} was not found. Search longer, or try: python -m tests.seeded_bugs {bug}")
+    if unexercised:
+        missing = "; ".join(f"{name} has counted no {what}" for name, what in unexercised.items())
+        raise click.ClickException(f"these searches have checked too little for a verdict: {missing}")
+    return False
 
 
 @click.command(help=__doc__)
@@ -114,36 +154,16 @@ def main(*, names: Sequence[str], time_ms: int | None, bug: str | None, db: str 
     if bug:
         chosen = _choose_machine(bug)
         names, time_ms = names or [chosen], time_ms or BUG_SEARCH_MS
-        click.echo(textwrap.fill(f"Seeded bug: {BUGS[bug].what}.", WIDTH))
     if db and (others := [name for name in names if name not in ON_ANY_STORE]):
         text = f"{', '.join(others)} cannot use another store. These searches can: {', '.join(ON_ANY_STORE)}"
         raise click.BadParameter(text, param_hint="--db")
-    totals = {name: Counter[str]() for name in names or (ON_ANY_STORE if db else NAMES)}
-    reached, examples, cpu_s = Counter[str](), Counter[str](), defaultdict[str, float](float)
-    click.echo(textwrap.fill(f"Searching: {', '.join(totals)}", WIDTH, break_on_hyphens=False))
-    with closing(search(plan_batches(list(totals), seed, time_ms, cpu_s), jobs, bug, db)) as batches:
-        for task, batch in batches:
-            totals[task.name].update(batch.counts)
-            reached.update(batch.reached)
-            cpu_s[task.name] += batch.search_s
-            examples[task.name] += batch.counts["examples"]
-            if batch.failure:
-                _report_failure(task, batch, examples[task.name], sum(cpu_s.values()))
-                click.echo(f"\n{format_verdict(examples, (task.name, batch.failure.partition(':')[0]))}")
-                sys.exit(0 if bug else 1)
-            click.echo(f"seed {task.seed}: {task.name} passed {examples[task.name]} examples so far")
-    click.echo(f"\nNo property was violated in {sum(cpu_s.values()):.0f} CPU seconds. Exercised:")
-    for name, counts in totals.items():
-        click.echo(_format_counts(name, counts))
-    if reached:
-        click.echo(f"\n{format_situations(reached, examples['cluster'])}")
-    unexercised = find_unexercised(totals)
-    click.echo(f"\n{format_verdict({name: count for name, count in examples.items() if name not in unexercised})}")
-    if bug:
-        raise click.ClickException(f"{bug} was not found. Search longer, or try: python -m tests.seeded_bugs {bug}")
-    if unexercised:
-        missing = "; ".join(f"{name} has counted no {what}" for name, what in unexercised.items())
-        raise click.ClickException(f"these searches have checked too little for a verdict: {missing}")
+    with keep_transcript(seed) as say:
+        say(f"This run: {_format_command(names, seed, bug, db)}")
+        if bug:
+            say(textwrap.fill(f"Seeded bug: {BUGS[bug].what}.", WIDTH))
+        names = names or (ON_ANY_STORE if db else NAMES)
+        if _run_searches(say, names, time_ms=time_ms, bug=bug, db=db, seed=seed, jobs=jobs) and not bug:
+            sys.exit(1)
 
 
 if __name__ == "__main__":

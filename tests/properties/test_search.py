@@ -72,6 +72,7 @@ def test_store_is_refused_for_a_search_that_has_its_own() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("transcripts")
 def test_command_ends_with_the_verdict_on_a_seeded_bug() -> None:
     options = ["--bug", "receipts_are_not_looked_up", "--db", "sqlite", "--seed", "0", "--jobs", "1"]
     result = CliRunner().invoke(main, ["receipts", *options])

@@ -7,7 +7,9 @@ from click.testing import CliRunner
 
 from tests.properties import __main__ as command
 from tests.properties.search import Batch, Task
-from tests.properties.verdict import find_guarantee
+from tests.properties.verdict import format_verdict
+
+pytestmark = pytest.mark.usefixtures("transcripts")
 
 
 def test_search_in_which_no_message_took_effect_gives_no_verdict(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -23,10 +25,20 @@ def test_search_in_which_no_message_took_effect_gives_no_verdict(monkeypatch: py
     assert "messages has counted no" in result.output
 
 
-def test_an_early_message_violates_the_guarantee_of_messages() -> None:
-    assert find_guarantee("together", "DelayedAreNeverEarly").title == "Messages take effect once"
-
-
-@pytest.mark.parametrize("search", ["cluster", "handoff"])
-def test_a_broken_lemma_counts_against_one_owner(search: str) -> None:
-    assert find_guarantee(search, "EarlierGrantsAreSpent").title == "One owner"
+@pytest.mark.parametrize(
+    ("search", "rule", "title"),
+    [
+        ("together", "DelayedAreNeverEarly", "Messages take effect once"),
+        ("cluster", "EarlierGrantsAreSpent", "One owner"),
+        ("handoff", "EarlierGrantsAreSpent", "One owner"),
+        ("tables", "SingleActivation", "One owner"),
+        ("cluster", "ElectionSafety", "Membership is CP"),
+        ("overload", "DefiniteOrUnknown", "Overload is shed"),
+        ("turns", "DefiniteOrUnknown", "Turns are atomic"),
+        ("cluster", "NoUnexpectedErrors", "Other rules"),
+        ("races", "NothingLeft", "Other rules"),
+    ],
+)
+def test_violation_is_filed_under_the_guarantee_of_its_rule(search: str, rule: str, title: str) -> None:
+    (line,) = [each for each in format_verdict({search: 1}, (search, rule)).splitlines() if "VIOLATED" in each]
+    assert line.partition("VIOLATED")[0].strip() == title

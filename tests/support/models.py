@@ -16,6 +16,13 @@ from spec.model.exclusive import Member, Server, SlotName
 from spec.model.leases import Times
 
 _BLOB = re.compile(r"reproduce_failure\('[^']+', b'([^']*)'\)")
+_RULES_OF_GRANTS = {
+    "owner": "OwnerAgreement",
+    "since": "SingleActivation",
+    "pending": "SingleActivation",
+    "fence": "FenceMonotonic",
+}
+"""The rule that depends on each field of a slot. A wrong field makes the later ones wrong too."""
 
 
 @define
@@ -95,7 +102,10 @@ def agree_on_grants(namespace: HostNamespace, server: Server) -> None:
             pending = set(grants.pending.get(slot, ()))
             found[kind, slot] = (owner, table.since[slot], pending, grants.fences[slot])
     expected = {name: (slot.owner, slot.since, slot.pending, slot.fence) for name, slot in server.slots.items()}
-    agree_on_slots("OwnerAgreement", ("owner", "since", "pending", "fence"), found, expected)
+    if found != expected:
+        for place, (field, rule) in enumerate(_RULES_OF_GRANTS.items()):
+            ours, models = ({name: [each[place]] for name, each in side.items()} for side in (found, expected))
+            agree_on_slots(rule, [field], ours, models)
 
 
 def get_violated_property(failure: BaseException) -> str:
