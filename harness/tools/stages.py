@@ -6,6 +6,7 @@ import shlex
 import subprocess
 import sys
 import time
+import zlib
 from collections.abc import Collection, Sequence
 from concurrent.futures import FIRST_COMPLETED, ThreadPoolExecutor, wait
 from pathlib import Path
@@ -47,8 +48,17 @@ class Outcome:
         return f"{self.stage.name:8}{self.stage.about:44}{'ok' if self.passed else 'FAILED':7}{self.cpu_s:5.0f} CPU s"
 
 
-def plan_stages(tiers: Collection[str]) -> list[Stage]:
-    """Return the stages of the given tiers."""
+def choose_share(shares: int, product: Path = REPOSITORY / "impl" / "callboard") -> str:
+    """Return a share, such as 2/5, that depends only on the product's source.
+
+    A commit that changes only tests or documents therefore runs the same share as its parent, and so does a rerun.
+    """
+    checksum = zlib.crc32(b"".join(path.read_bytes() for path in sorted(product.rglob("*.py"))))
+    return f"{checksum % shares + 1}/{shares}"
+
+
+def plan_stages(tiers: Collection[str], share: str | None = None) -> list[Stage]:
+    """Return the stages of the given tiers. With a share, only that of the slow tests that catch seeded bugs runs."""
     stages = []
     if "lint" in tiers:
         stages += [
@@ -69,10 +79,15 @@ def plan_stages(tiers: Collection[str]) -> list[Stage]:
     # Both tiers share one pytest session, which collects the tests once and keeps its workers busy to the end.
     if markers := {tier: each for tier, each in (("fast", "not slow"), ("slow", "slow")) if tier in tiers}:
         selection = f"({' or '.join(markers.values())}) and not live and not control"
-        pytest = f"python -m pytest -q -n {WORKERS} --dist=worksteal --hypothesis-seed=0 -m '{selection}'"
+        pytest = (
+            f"python -m pytest -q -n {WORKERS} --dist=worksteal --hypothesis-seed=0 --durations=15 -m '{selection}'"
+        )
         # This collection also compiles every test module. In a fresh clone, each worker would otherwise do so.
         claims = "python -m tests.seeded_bugs.claims"
-        stages.append(Stage("tests", f"the {' and '.join(markers)} tests", [claims, pytest], is_pytest=True))
+        about = f"the {' and '.join(markers)} tests"
+        if share:
+            about, pytest = f"{about}; seeded bugs: {share}", f"{pytest} --catches-share {share}"
+        stages.append(Stage("tests", about, [claims, pytest], is_pytest=True))
     return stages
 
 
@@ -129,9 +144,14 @@ def _count_tests(lines: Sequence[str]) -> str:
 
 @click.command(help=__doc__)
 @click.argument("tiers", nargs=-1, required=True, type=click.Choice(["lint", "fast", "slow"]))
-def main(tiers: Sequence[str]) -> None:
+@click.option(
+    "--shares",
+    type=click.IntRange(1),
+    help="Run only one of so many shares of the slow tests that catch a seeded bug. The product's source selects it.",
+)
+def main(tiers: Sequence[str], shares: int | None) -> None:
     """Run the selected tiers."""
-    sys.exit(not run_stages(plan_stages(tiers)))
+    sys.exit(not run_stages(plan_stages(tiers, choose_share(shares) if shares else None)))
 
 
 if __name__ == "__main__":

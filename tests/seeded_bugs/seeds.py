@@ -26,6 +26,7 @@ TESTS = {
     "simulator": ["tests/harness/simulation/test_seeded_bugs.py"],
 }
 """The tests that use the recorded seeds of each checker."""
+RECORDS = ("tests/properties/reference/recorded_examples.json", "tests/harness/simulation/seeds.json")
 RECORDING = "CALLBOARD_RECORD_SEEDS"
 """The environment variable by which the command lets those tests search."""
 FIRST_SEEDS = 5
@@ -75,8 +76,11 @@ def is_recording() -> bool:
 @click.command(help=__doc__, context_settings={"help_option_names": ["-h", "--help"]})
 @click.argument("checkers", nargs=-1, type=click.Choice(list(TESTS)), metavar="[CHECKER]...")
 @click.option("--bug", "bugs", multiple=True, help="Check only this bug. Can be repeated.")
-def main(checkers: Sequence[str], bugs: Sequence[str]) -> None:
+@click.option("--recorded", is_flag=True, help="Check only the bugs that have a record, which is much quicker.")
+def main(checkers: Sequence[str], bugs: Sequence[str], *, recorded: bool) -> None:
     """Run the tests in one process, since they rewrite shared files. Exit with their status."""
+    if recorded:
+        bugs = [*bugs, *(name for file in RECORDS for name in json.loads((REPOSITORY / file).read_bytes()))]
     tests = [test for checker in checkers or TESTS for test in TESTS[checker]]
     command = [sys.executable, "-m", "pytest", "-q", "--tb=line", "-k", " or ".join(bugs), *tests]
     sys.exit(subprocess.run(command, cwd=REPOSITORY, env=os.environ | {RECORDING: "1"}, check=False).returncode)

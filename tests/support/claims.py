@@ -1,6 +1,9 @@
 """A pytest plugin for the `catches` marker, by which a test claims that it detects a seeded bug."""
 
 import json
+import re
+import zlib
+from argparse import ArgumentTypeError
 from collections.abc import Generator
 from pathlib import Path
 from typing import Any
@@ -21,6 +24,35 @@ def list_claimed_bugs(item: pytest.Item) -> list[str]:
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--claims-file", type=Path, help="Write the ids of the tests that catch each bug, as JSON.")
+    parser.addoption(
+        "--catches-share",
+        type=_parse_share,
+        metavar="K/N",
+        help="Divide the slow tests that catch a seeded bug into N shares, and run only the Kth. Other tests all run.",
+    )
+
+
+def _parse_share(text: str) -> tuple[int, int]:
+    found = re.fullmatch(r"(\d+)/(\d+)", text)
+    if not found or not 1 <= int(found[1]) <= int(found[2]):
+        raise ArgumentTypeError(f"{text!r} is not a share, such as 2/5")
+    return int(found[1]), int(found[2])
+
+
+def _is_shared_out(item: pytest.Item) -> bool:
+    marker = item.get_closest_marker("catches")
+    return bool(marker and not marker.kwargs.get("tests_product") and item.get_closest_marker("slow"))
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Leave out the other shares. A test's share depends only on its id, so a new test moves no other."""
+    if share := config.getoption("--catches-share"):
+        number, shares = share
+        others = {
+            each for each in items if _is_shared_out(each) and zlib.crc32(each.nodeid.encode()) % shares != number - 1
+        }
+        config.hook.pytest_deselected(items=list(others))
+        items[:] = [each for each in items if each not in others]
 
 
 def pytest_collection_finish(session: pytest.Session) -> None:

@@ -164,7 +164,7 @@ def test_minority_of_the_model_answers_what_one_of_etcd_does(tmp_path):
 
 
 @pytest.mark.process
-@pytest.mark.catches("etcd_head_is_read_locally")
+@pytest.mark.catches("etcd_head_is_read_locally", tests_product=True)
 async def test_minority_of_real_etcd_confirms_no_read_and_no_write(tmp_path):
     with EtcdCluster(tmp_path / "etcd", 3) as etcd:
         async with EtcdReplicas(["a"], etcd, tmp_path) as cluster:

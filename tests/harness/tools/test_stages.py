@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from harness.cluster.processes import ENVIRONMENT
-from harness.tools.stages import REPOSITORY, Stage, plan_stages, run_stages
+from harness.tools.stages import REPOSITORY, Stage, choose_share, plan_stages, run_stages
 
 
 def test_stages_run_concurrently(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -32,7 +32,18 @@ def test_make_test_leaves_lint_to_ci() -> None:
     assert [stage.name for stage in plan_stages(["fast"])] == ["spec", "tests"]
     script = (REPOSITORY / ".ci" / "run").read_text()
     assert re.findall(r"^make (\w+)", script, re.MULTILINE) == ["test", "setup"]
-    assert script.partition("harness.tools.stages")[2].split() == ["lint", "slow"]
+    assert script.partition("harness.tools.stages")[2].split() == ["lint", "slow", "--shares", "8"]
+
+
+def test_share_follows_the_products_source(tmp_path: Path) -> None:
+    chosen = set()
+    for number in range(40):
+        (tmp_path / "module.py").write_text(f"LIMIT = {number}")
+        chosen.add(share := choose_share(3, tmp_path))
+        (tmp_path / "README.md").write_text(str(number))
+        assert choose_share(3, tmp_path) == share
+    assert chosen == {"1/3", "2/3", "3/3"}
+    assert plan_stages(["slow"], "2/3")[-1].commands[-1].endswith("--catches-share 2/3")
 
 
 def test_help_lists_every_target_on_one_screen() -> None:
