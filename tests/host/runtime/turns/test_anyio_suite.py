@@ -1,6 +1,6 @@
 """Checks that a turn is an ordinary task, with anyio's own tests. They depend on the exact order of a task's steps.
 
-A test could also fail because of virtual time, so the same tests in a plain task are the control.
+A test could also fail because of virtual time, so those that fail run again in a plain task, as the control.
 """
 
 import os
@@ -8,6 +8,7 @@ import re
 import subprocess
 import sys
 from importlib.metadata import version
+from tempfile import TemporaryDirectory
 
 import pytest
 
@@ -34,17 +35,18 @@ def run_suite(path: str, *options: str) -> tuple[set[str], str]:
         text=True,
         check=False,
     ).stdout
-    passed = set(re.findall(r"^PASSED (.+)", output, re.MULTILINE))
-    assert passed, output
-    return passed, output
+    assert re.search(r"\d+ (passed|failed)", output.splitlines()[-1]), output
+    return set(re.findall(r"^PASSED (.+)", output, re.MULTILINE)), output
 
 
 def compare_with_control(path: str, *options: str) -> None:
-    in_task, output = run_suite(path)
-    failures = sum(map(int, re.findall(r"(\d+) (?:failed|error)", output.splitlines()[-1])))
-    assert failures <= len(in_task) / 10, f"too many tests fail in the control:\n{output}"
-    in_turn, output = run_suite(path, "--in-turn", *options)
+    with TemporaryDirectory() as cache:
+        in_turn, output = run_suite(path, "-o", f"cache_dir={cache}", "--in-turn", *options)
+        failures = sum(map(int, re.findall(r"(\d+) (?:failed|error)", output.splitlines()[-1])))
+        in_task = run_suite(path, "-o", f"cache_dir={cache}", "--last-failed")[0] if failures else set()
     assert in_task <= in_turn, f"these tests fail only in a turn: {sorted(in_task - in_turn)}\n{output}"
+    assert in_turn, output
+    assert failures <= len(in_turn) / 10, f"too many tests also fail in the control:\n{output}"
 
 
 @pytest.mark.parametrize("path", ["tests/test_taskgroups.py", "tests/test_synchronization.py", MEMORY_STREAMS])
