@@ -1,15 +1,17 @@
 """The receipts of idempotent calls in `callboard actor show`."""
 
 import json
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 import msgspec
 
 from callboard.cli.errors import RejectedError
 from callboard.cli.printing import build_facts_table, format_timestamp, make_console
+from callboard.cli.stored_values import ValueDecoder
 from callboard.cli.terminal import echo, print_json
 from callboard.host.common.idempotency import AnswerKind
+from callboard.host.serialization.secrets import name_result
 from callboard.host.stores.base import ActorKey
 from callboard.host.stores.direct import StoreReader
 from callboard.host.stores.entries import EntryKeys
@@ -25,7 +27,7 @@ def count_receipts(counts: Mapping[EntryKeys, int]) -> dict[str, int]:
 
 
 async def read_receipts(
-    key: ActorKey, after: str | None, limit: int, decode_result: Callable[[bytes], Any], reader: StoreReader
+    key: ActorKey, after: str | None, limit: int, decoder: ValueDecoder, reader: StoreReader
 ) -> tuple[list[dict[str, Any]], str | None]:
     """Return the JSON fields of a page of callers' keys, and its last key if more follow. Raises RejectedError."""
     if CALLERS_KEYS not in await reader.count_entries(key):
@@ -35,7 +37,7 @@ async def read_receipts(
     except ValueError:
         raise RejectedError(f"--after {after!r:.80} is not a valid key") from None
     page = [
-        {"key": CALLERS_KEYS.decode(name), **_describe(stored, decode_result)}
+        {"key": CALLERS_KEYS.decode(name), **_describe(stored, key.actor_type, decoder)}
         for name, stored in (await reader.list_entries(key, wanted)).items()
     ]
     return page[:limit], page[limit - 1]["key"] if page[limit:] else None
@@ -62,7 +64,7 @@ def print_receipts(page: list[dict[str, Any]], last: str | None, output: str) ->
         echo("No receipts with a caller's key", err=True)
 
 
-def _describe(stored: bytes, decode_result: Callable[[bytes], Any]) -> dict[str, Any]:
+def _describe(stored: bytes, actor_type: str, decoder: ValueDecoder) -> dict[str, Any]:
     # Late, because `actor show` needs protobuf only for this.
     from google.protobuf.message import DecodeError
 
@@ -73,7 +75,7 @@ def _describe(stored: bytes, decode_result: Callable[[bytes], Any]) -> dict[str,
         receipt = decode_receipt(stored)
         fields |= {"method": receipt.method, "expires_at_ms": receipt.expires_ms}
         if receipt.kind is AnswerKind.RESULT:
-            fields["result"] = decode_result(receipt.payload)
+            fields["result"] = decoder.decode(actor_type, name_result(receipt.method), receipt.payload)
         else:
             failure = actors_pb2.Failure.FromString(receipt.payload)
             fields["error"] = f"{failure.error_type or 'unknown outcome'}: {failure.text}"

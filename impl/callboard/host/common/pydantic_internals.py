@@ -166,6 +166,11 @@ def is_json(kind: Any) -> bool:
     return getattr(kind, "__name__", "") == "Json" and has_schema(kind)
 
 
+def is_missing(kind: Any) -> bool:
+    """Return whether a type is the sentinel `MISSING`."""
+    return kind is getattr(sys.modules.get("pydantic_core"), "MISSING", object())
+
+
 def is_datetime(kind: Any) -> bool:
     """Return whether a type is a constrained datetime, such as `AwareDatetime`."""
     return getattr(kind, "__name__", "").endswith("Datetime")
@@ -248,6 +253,7 @@ def _try_functions() -> dict[str, bool]:
         "is_rule": all(map(is_rule, rules)) and not is_rule(pydantic.PlainSerializer(int)),
         "marks_encoded_input": all(map(marks_encoded_input, encoded)),
         "is_json": is_json(pydantic.Json),
+        "is_missing": is_missing(pydantic.MISSING),
         "is_datetime": is_datetime(pydantic.AwareDatetime),
         "explain_instability": all(map(explain_instability, unstable)),
     }

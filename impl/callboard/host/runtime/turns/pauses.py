@@ -149,7 +149,7 @@ class Pauses:
         """Count a block. It is outside of the request's run if it is in a validator, or in a task after that run."""
         # Nothing can hold `on_deactivate` back, so only its blocks are reported.
         for target, culprit in _list_targets(request)[: 1 if request.what == "on_deactivate" else None]:
-            record = self.records[target] = self.records.pop(target, None) or _Record(target, now_ms)
+            record = self.records[target] = self.records.pop(target, _Record(target, now_ms))
             record.add_block(culprit, now_ms, is_in_run=is_in_run)
         self._suspects.add(Target(request.key.actor_type, request.what, request.key.actor_id))
         while len(self.records) > TARGETS_MAX:
