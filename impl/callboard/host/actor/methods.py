@@ -268,8 +268,8 @@ class Method:
                 self.signature.bind(None, *arguments, **keywords)  # raises a descriptive TypeError
         return values
 
-    # @spec: tla/stores/Receipts.tla::Reject
     @mark(Mark.CHECKS_VALUE)
+    # @spec: tla/stores/Receipts.tla::Reject
     def decode_arguments(self, payload: bytes) -> dict[str, Any]:
         """Decode a call's arguments, or raise BadCallError if they do not match the annotations."""
         name = message = key = None
