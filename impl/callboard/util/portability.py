@@ -3,6 +3,7 @@
 Production runs on Linux, and development also on macOS. Features are detected, so that tests can remove them on Linux.
 """
 
+import ctypes
 import errno
 import fcntl
 import os
@@ -26,12 +27,15 @@ SHORTAGES = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS})
 """The error numbers of a system call that may succeed later."""
 _MOUNTS = Path("/proc/self/mountinfo")
 _DESCRIPTORS = Path("/proc/self/fd")
+_PR_GET_CHILD_SUBREAPER = 37
 _MACOS_OPEN_MAX = 10_240
 
 
 def can_supervise() -> bool:
-    """Return whether `callboard run` works. It needs subreapers, /proc and peer credentials."""
-    return sys.platform == "linux" and hasattr(socket, "SO_PEERCRED")
+    """Return whether `callboard run` works. It needs /proc, peer credentials, and subreapers (not in old gVisor)."""
+    if sys.platform != "linux" or not hasattr(socket, "SO_PEERCRED"):
+        return False
+    return bool(ctypes.CDLL(None).prctl(_PR_GET_CHILD_SUBREAPER, ctypes.byref(ctypes.c_int()), 0, 0, 0) == 0)
 
 
 def sync(descriptor: int, *, data_only: bool = False) -> None:
