@@ -60,7 +60,7 @@ def list_spec_links(text: str, scope: ast.Module | ast.ClassDef, prefix: str) ->
         if isinstance(node, ast.ClassDef):
             yield from list_spec_links(text, node, f"{prefix}{node.name}.")
         elif isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
-            for tag in read_tags("spec", text, (*node.decorator_list, node)[0].lineno):
+            for tag in read_tags("spec", text, node.lineno):
                 module, _, names = tag.partition("::")
                 yield from ((f"{module}::{name}", prefix + node.name) for name in names.split(", "))
 

@@ -112,7 +112,9 @@ def agent(*, command: tuple[str, ...], listen: str | None, log_level: str, log_a
         click.UsageError: The options contradict each other.
     """
     if command and not can_supervise():
-        raise click.UsageError("COMMAND needs Linux. Start the agent and the service separately instead.")
+        raise click.UsageError(
+            "COMMAND needs Linux with subreapers. Start the agent and the service separately instead."
+        )
     try:
         tls = choose_tls(None, os.environ)
         settings = _choose_settings(flags, tls)
