@@ -52,7 +52,7 @@ paths:
           schema: {type: string}
       responses:
         "200":
-          description: The newest table that the agent has.
+          description: The newest table that the agent has. It is compressed if the request accepts gzip.
           content:
             application/json:
               schema: {$ref: "#/components/schemas/Owners"}

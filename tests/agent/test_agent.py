@@ -4,7 +4,7 @@ from http import HTTPStatus
 
 import pytest
 
-from callboard.agent.contract import Poll, RequestError, encode_owners, format_version
+from callboard.agent.contract import OwnersReply, Poll, RequestError, format_version
 from callboard.core.state import feature_levels
 from callboard.core.state.shards import SHARD_TYPE
 from callboard.protos import convert
@@ -196,6 +196,6 @@ async def test_an_agent_without_an_address_only_routes():
     assert not waiting.done()
     await cluster.until(waiting.done, 2)
     owner = b'{"name":"a","address":"a:7000"}'
-    assert encode_owners(waiting.result()).endswith(b'"owners":[%s,%s]}' % (owner, owner))
+    assert OwnersReply(waiting.result()).plain.endswith(b'"owners":[%s,%s]}' % (owner, owner))
     with pytest.raises(RequestError, match="only routes"):
         await router.lease(Poll("", frozenset()), is_descendant=False)

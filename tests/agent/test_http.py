@@ -96,6 +96,9 @@ async def test_a_service_gets_shards_winds_them_down_and_leaves():
         assert all(2**53 < int(fence) < 2**63 for fence in shards.values())
         _, table = await client.request("get", "/v1/owners")
         assert table["owners"] == [{"name": "a", "address": "a:7000"}] * 3
+        for accepted, encoding in [("identity", None), ("gzip;q=0", None), ("deflate, gzip", "gzip")]:
+            async with client.session.get("/v1/owners", headers={"Accept-Encoding": accepted}) as response:
+                assert (await response.json(), response.headers.get("Content-Encoding")) == (table, encoding)
         waiting = asyncio.ensure_future(client.request("get", f"/v1/owners?after={table['version']}"))
         while (reply := await client.poll([0, 1, 2], leaving=True, cpu_ms={"1": 1.5}, unhealthy=""))["shards"]:
             pass

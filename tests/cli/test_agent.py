@@ -145,7 +145,7 @@ async def test_a_refused_agent_stops_its_command_and_names_the_remedy():
 @pytest.mark.slow
 @pytest.mark.process
 async def test_an_agent_without_a_command_exits_after_the_handoff():
-    async with run_agent("--listen", "127.0.0.1:0", "--log-as-json") as (agent, replica):
+    async with run_agent("--listen", "127.0.0.1:0") as (agent, replica):
         address = (await agent.stderr.readline()).decode().split("'")[1]
         async with spawn(*PYTHON, SERVICE, address) as service:
             await service.stdout.readline()

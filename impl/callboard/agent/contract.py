@@ -1,6 +1,8 @@
 """The messages between an agent and its service. spec/agent.openapi.yaml describes them for other languages."""
 
+import gzip
 from collections.abc import Mapping
+from functools import cached_property
 from http import HTTPStatus
 from typing import Annotated
 
@@ -89,9 +91,22 @@ def format_version(view: TableView) -> str:
     return f"{view.version}-{view.digest[:4].hex()}"
 
 
-def encode_owners(view: TableView) -> bytes:
-    """Return the reply of `GET /v1/owners` as JSON."""
-    hosts = {number: {"name": host.name, "address": host.address} for number, host in view.hosts.items()}
-    table = view.tables.get(SHARD_TYPE)
-    owners = [None] * view.shards if table is None else list(map(hosts.get, table.owners))
-    return msgspec.json.encode({"version": format_version(view), "owners": owners})
+class OwnersReply:
+    """The reply of `GET /v1/owners` for one table, which all routers share.
+
+    Attributes:
+        view: The table.
+        plain: The reply as JSON.
+    """
+
+    def __init__(self, view: TableView) -> None:
+        hosts = {number: {"name": host.name, "address": host.address} for number, host in view.hosts.items()}
+        table = view.tables.get(SHARD_TYPE)
+        owners = [None] * view.shards if table is None else list(map(hosts.get, table.owners))
+        self.view = view
+        self.plain = msgspec.json.encode({"version": format_version(view), "owners": owners})
+
+    @cached_property
+    def compressed(self) -> bytes:
+        """The same with gzip. With many shards, copying `plain` to each router would take most of the agent's time."""
+        return gzip.compress(self.plain)

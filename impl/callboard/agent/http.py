@@ -11,9 +11,8 @@ import msgspec
 from aiohttp import web
 
 from callboard.agent.agent import Agent
-from callboard.agent.contract import Poll, ReplyEncoder, RequestError, encode_owners
+from callboard.agent.contract import OwnersReply, Poll, ReplyEncoder, RequestError
 from callboard.agent.peers import Peers
-from callboard.core.state.table_view import TableView
 from callboard.transport.gate import Access, Gate
 from callboard.transport.http import FailedRequests, Handler, check_name
 from callboard.transport.listener import AddressError, bind, connections_accepted_max
@@ -54,7 +53,7 @@ class AgentServer:
         self._admitted = WeakKeyDictionary[asyncio.BaseTransport, bool | None]()
         """The connections that have passed the gate, and whether each is from a descendant, once that is known."""
         self._replies = ReplyEncoder()
-        self._owners: tuple[TableView | None, bytes] = (None, b"")
+        self._owners: OwnersReply | None = None
         self._routers = 0
         self._warnings = RejectionThrottle()
         self._path: Path | None = None
@@ -179,9 +178,12 @@ class AgentServer:
             view = await self._agent.await_owners(request.query.get("after", ""))
         finally:
             self._routers -= 1
-        if view is not self._owners[0]:
-            self._owners = view, encode_owners(view)
-        return web.Response(body=self._owners[1], content_type="application/json")
+        if self._owners is None or self._owners.view is not view:
+            self._owners = OwnersReply(view)
+        if "gzip" in request.headers.get("Accept-Encoding", "").replace(" ", "").split(","):
+            headers = {"Content-Encoding": "gzip"}
+            return web.Response(body=self._owners.compressed, content_type="application/json", headers=headers)
+        return web.Response(body=self._owners.plain, content_type="application/json")
 
 
 def _get_transport(request: web.Request) -> asyncio.BaseTransport:

@@ -1,6 +1,7 @@
 """`callboard agent`: holds shards on behalf of a service in any language."""
 
 import asyncio
+import logging
 import os
 import signal
 import sys
@@ -16,7 +17,6 @@ from callboard.agent.agent import Agent
 from callboard.agent.http import AgentServer
 from callboard.agent.settings import AgentSettings
 from callboard.cli.child import Child, settle_option
-from callboard.cli.logs import LEVELS, configure_logging
 from callboard.cli.types import Addresses, HostPort, Label, Name, Text, make_command_argument
 from callboard.core.state.shards import SHARDS_MAX
 from callboard.core.state.slot_records import WEIGHT_DEFAULT, WEIGHT_MAX
@@ -34,7 +34,7 @@ from callboard.transport.identity import HostIdentity
 from callboard.transport.listener import AddressError
 from callboard.transport.tls import CertificateReloader, TlsFileError, TlsFiles, log_problems
 from callboard.util.addresses import LOOPBACK, REPLICA_DEFAULT, REPLICAS_VARIABLE, is_unspecified, join_host_port
-from callboard.util.logs import get_logger
+from callboard.util.logs import get_logger, set_default_level
 from callboard.util.portability import can_supervise, raise_descriptor_limit
 from callboard.util.stderr import queue_stderr
 from callboard.util.validation import SettingError
@@ -46,6 +46,7 @@ log = get_logger(__name__)
 NAMESPACE_DEFAULT = "shards"
 PORT_DEFAULT = 50015
 VARIABLE = "CALLBOARD_AGENT"
+LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warn": logging.WARNING, "error": logging.ERROR}
 
 
 @click.command(context_settings={"allow_interspersed_args": False})
@@ -89,9 +90,8 @@ VARIABLE = "CALLBOARD_AGENT"
     help="Replica addresses.",
 )
 @click.option("--log-level", type=click.Choice(LEVELS), default="info", show_default=True, help="Lowest level to log.")
-@click.option("--log-as-json", is_flag=True, help="Log one JSON object per line.")
 @make_command_argument(required=False)
-def agent(*, command: tuple[str, ...], listen: str | None, log_level: str, log_as_json: bool, **flags: Any) -> None:
+def agent(*, command: tuple[str, ...], listen: str | None, log_level: str, **flags: Any) -> None:
     """Hold shards for a service in any language.
 
     The service polls POST /v1/lease for its shards, and routers poll GET /v1/owners. For mutual TLS with the replicas,
@@ -120,7 +120,7 @@ def agent(*, command: tuple[str, ...], listen: str | None, log_level: str, log_a
         settings = _choose_settings(flags, tls)
         child = Child() if command else None  # before any thread starts
         queue_stderr()
-        configure_logging(log_level, as_json=log_as_json)
+        set_default_level(LEVELS[log_level])
         listen = f"{LOOPBACK}:{0 if command else PORT_DEFAULT}" if listen is None else listen
         process = _Process(settings, tls, listen, flags["all_users"], flags["metrics"], flags["settle_ms"])
         sys.exit(asyncio.run(process.run(child, command)))

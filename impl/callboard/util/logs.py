@@ -42,7 +42,7 @@ def _format_exception(record: logging.LogRecord) -> bool:
 
 
 class _LastResort(logging.Handler):
-    """Prints warnings with a timestamp and level if the application has configured no handler.
+    """Prints records with a timestamp and level if the application has configured no handler.
 
     Python's own last-resort handler prints the bare message and blocks on a full pipe.
     """
@@ -61,4 +61,11 @@ class _LastResort(logging.Handler):
                 logging.lastResort.handle(stamped)
 
 
-logging.getLogger("callboard").addHandler(_LastResort(logging.WARNING))
+_last_resort = _LastResort(logging.WARNING)
+logging.getLogger("callboard").addHandler(_last_resort)
+
+
+def set_default_level(level: int) -> None:
+    """Print records from this level on, in a program that configures no handler."""
+    _last_resort.setLevel(level)
+    logging.getLogger("callboard").setLevel(level)

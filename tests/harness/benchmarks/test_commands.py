@@ -11,7 +11,7 @@ from rich.progress import Progress
 
 from callboard.host import BusyError, OutcomeUnknownError
 from callboard.testing import ActorTestCluster
-from harness.benchmarks import engines, hosts, slots
+from harness.benchmarks import engines, hosts, polls, slots
 from harness.benchmarks.overload import measure as overload
 from harness.cluster.postgres import find_postgres
 from harness.cluster.processes import Cluster, ProcessError
@@ -41,6 +41,15 @@ async def test_host_cost_benchmark_runs(monkeypatch: pytest.MonkeyPatch) -> None
     assert hosts.render_crashes("", [crash]).row_count == 1
     assert table.row_count == 1
     assert "hosts replaced: " in str(table.caption)
+
+
+@pytest.mark.slow
+async def test_poll_benchmark_runs(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(polls, "SETTLE_S", 0)
+    monkeypatch.setattr(polls, "JOINS", 1)
+    row = await polls.measure(polls.Size(shards=12, agents=2, routers=3), seconds=0.1)
+    assert row[:3] == ["12", "2", "3"]
+    assert float(row[4]) > 0
 
 
 @pytest.mark.slow
