@@ -4,14 +4,17 @@ import os
 import sys
 from pathlib import Path
 
+import attrs
 import click
 from rich.console import Console
 from rich.progress import Progress
 
+from harness.modelcheck.arguments import add_arguments
 from harness.modelcheck.cfgfile import parse_cfg
 from harness.modelcheck.counts import update_counts
 from harness.modelcheck.execute import Outcome, available_cores, execute
 from harness.modelcheck.explain import print_steps
+from harness.modelcheck.lemmas import find_lemmas
 from harness.modelcheck.lint import lint_model, lint_suite, reject, require_clean
 from harness.modelcheck.manifest import TIERS, load_suite
 from harness.modelcheck.plan import make_file_task, plan
@@ -141,11 +144,16 @@ def explain_one(
     output, violated, see = outcome.run.output, outcome.verdict.violated, f"(see {outcome.run.output_file})"
     if "!! WARNING: Either the PlusCal" in read_text(outcome.run.output_file):
         raise TlaError(f"the PlusCal algorithm of {name} differs from its translation: run pcal.trans again {see}")
+    job = outcome.task.job
+    root = job.directory / f"{job.module}.tla"
     if output.trace:
+        trace = add_arguments(output.trace, root, parse_cfg(job.cfg_text), spec, dict(job.overlay))
         result = "has a deadlock" if violated == "Deadlock" else f"violates {violated}" if violated else "stops TLC"
-        print_steps(f"{outcome.task.module}: {outcome.task.name} {result}", output, console)
+        print_steps(f"{outcome.task.module}: {outcome.task.name} {result}", attrs.evolve(output, trace=trace), console)
     if output.trace and violated:
         console.print(_VIOLATION_HINTS.get(violated, f"violated: {violated}"), markup=False)
+        if lemma := find_lemmas(root, spec).get(violated):
+            console.print(lemma.explain(), markup=False)
         return
     surprises = "; ".join(outcome.verdict.surprises)
     if outcome.verdict.result == "pass":

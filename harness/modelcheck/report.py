@@ -18,7 +18,7 @@ def format_result(outcome: Outcome) -> str:
     if not outcome.verdict.finished:
         return "NOT FINISHED"
     if not outcome.verdict.ok:
-        return "SURPRISE"
+        return outcome.verdict.cause
     if outcome.verdict.result == "violated":
         return "killed" if outcome.task.category == "mutant" else "violated, as expected"
     return "pass"
@@ -73,9 +73,11 @@ def format_summary(outcomes: Sequence[Outcome]) -> list[str]:
         lines.append(f"{repeated} of them cached from earlier runs of the same specification (in .build/modelcheck)")
     for outcome in bad:
         lines += [
-            f"SURPRISE {outcome.task.module} {outcome.task.name}: {text} ({outcome.run.output_file})"
+            f"{outcome.verdict.cause} {outcome.task.module} {outcome.task.name}: {text} ({outcome.run.output_file})"
             for text in outcome.verdict.surprises
         ]
+    if any(outcome.verdict.cause == "STALE COUNT" for outcome in bad):
+        lines.append("A stale count is no violation. If you have changed the model on purpose, add --update-counts.")
     if late:
         names = ", ".join(f"{o.task.module} {o.task.name} (timed out after {o.task.job.timeout_s:.0f} s)" for o in late)
         lines.append(f"NOT FINISHED: {names}. Run again when the machine is less busy.")
@@ -105,6 +107,7 @@ def _run_object(outcome: Outcome) -> dict[str, Any]:
         "violated": verdict.violated or None,
         "ok": verdict.ok,
         "surprises": list(verdict.surprises),
+        "cause": verdict.cause if verdict.surprises else None,
         "states_generated": run.output.generated,
         "states_distinct": run.output.distinct,
         "depth": run.output.depth,

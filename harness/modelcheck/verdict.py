@@ -1,11 +1,16 @@
 """Compares TLC results with the manifest's expectations."""
 
+from typing import Literal
+
 import attrs
 
 from harness.modelcheck.cfgfile import Cfg
+from harness.modelcheck.lemmas import find_lemmas
 from harness.modelcheck.manifest import Config
 from harness.modelcheck.tlc import Run, find_violated
 from harness.modelcheck.tools import PINNED_TLC_REVISION, TlaError
+
+type Cause = Literal["BROKEN GUARANTEE", "BROKEN LEMMA", "STALE COUNT", "SURPRISE"]
 
 
 @attrs.frozen
@@ -16,11 +21,13 @@ class Verdict:
         result: "pass", "violated", "error" or "timeout".
         violated: The violated property, if any.
         surprises: The differences from the manifest.
+        cause: What kind of difference they are.
     """
 
     result: str
     violated: str = ""
     surprises: tuple[str, ...] = ()
+    cause: Cause = "SURPRISE"
 
     @property
     def finished(self) -> bool:
@@ -52,13 +59,15 @@ def check_run(config: Config, cfg: Cfg, run: Run) -> Verdict:
     if config.violates:
         return _check_violation(found, config.violates)
     if found.result == "violated":
-        return attrs.evolve(found, surprises=(f"{found.violated} is violated, but was expected to hold",))
+        surprise = f"{found.violated} is violated, but was expected to hold"
+        if lemma := find_lemmas(config.file.with_suffix(".tla"), config.source.parent).get(found.violated):
+            return attrs.evolve(found, surprises=(f"{surprise}. {lemma.explain()}",), cause="BROKEN LEMMA")
+        return attrs.evolve(found, surprises=(surprise,), cause="BROKEN GUARANTEE")
     if run.output.distinct == 0:
         return Verdict("error", surprises=("nothing was checked: the model has no initial state",))
-    surprises = [*_find_uncovered(config, run)]
-    if config.simulate is None:
-        surprises += _count_changes(config, run)
-    return attrs.evolve(found, surprises=tuple(surprises))
+    uncovered, stale = _find_uncovered(config, run), _count_changes(config, run) if config.simulate is None else []
+    cause: Cause = "STALE COUNT" if stale and not uncovered else "SURPRISE"
+    return attrs.evolve(found, surprises=(*uncovered, *stale), cause=cause)
 
 
 def _check_violation(found: Verdict, expected: str) -> Verdict:

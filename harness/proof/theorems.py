@@ -5,6 +5,7 @@ Each theory lists a module's lemmas, constants and variable shapes. tla/Proofs.m
 
 import subprocess
 import sys
+import textwrap
 import time
 from collections.abc import Callable, Mapping
 from concurrent.futures import ProcessPoolExecutor
@@ -14,6 +15,7 @@ from pathlib import Path
 import click
 import z3
 
+from harness.modelcheck.lemmas import find_lemmas
 from harness.modelcheck.lint import require_clean
 from harness.modelcheck.manifest import Mutant, load_suite
 from harness.modelcheck.tools import TlaError
@@ -278,10 +280,13 @@ def _prove_module(name: str) -> tuple[str, bool]:
     theory, started = THEORIES[name](), time.monotonic()
     proof = prove(theory)
     outcome = "NOT PROVED" if proof.gaps else "proved"
+    lemmas = find_lemmas(theory.path, TLA) if proof.gaps else {}
+    broken = [lemmas[each] for each in dict.fromkeys(gap.split()[0] for gap in proof.gaps) if each in lemmas]
     lines = (
         f"{name}: {outcome}: {', '.join((*theory.theorems, *theory.of_steps))}",
         f"  {proof.needed} formulas for {len(proof.steps)} actions, {time.monotonic() - started:.0f} s",
         *(f"  not proved: {gap}" for gap in proof.gaps),
+        *(textwrap.indent(textwrap.fill(each.explain(), 78), "  ") for each in broken),
     )
     return "\n".join(lines), not proof.gaps
 

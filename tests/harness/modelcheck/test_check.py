@@ -67,7 +67,7 @@ def test_a_counterexample_names_its_steps_and_leaves_no_files_with_any_tlc(tmp_p
     actions = "MCSet(n) == x = 0 /\\ x' = n\nlower(n) == x = n /\\ x' = 2"
     model = f"Init == x = 0\n{actions}\nNext == \\E n \\in {{1}} : MCSet(n) \\/ lower(n)\nSmall == x # 2"
     write_model(tmp_path / "Own", model, "INIT Init NEXT Next INVARIANT Small")
-    assert "\nSteps: Set, lower.\n" in check(tmp_path, "Own.tla").stdout
+    assert "\nSteps: Set(1), lower(1).\n" in check(tmp_path, "Own.tla").stdout
     assert sorted(path.name for path in tmp_path.iterdir()) == ["Own.cfg", "Own.tla"]
 
     job = Job("own", tmp_path, "Own", "INIT Init NEXT Next")
@@ -91,7 +91,7 @@ def test_steps_with_arguments_are_listed(tmp_path: Path, monkeypatch: pytest.Mon
     java.chmod(0o755)
     monkeypatch.setenv("JAVA_HOME", str(tmp_path))
     write_model(tmp_path / "Own", "", "")
-    assert "Steps: Set, lower, Tick.\n" in check(tmp_path, "Own.tla").stdout
+    assert "Steps: Set(1), lower(<<a, (1 :> 2)>>), Tick.\n" in check(tmp_path, "Own.tla").stdout
 
 
 @pytest.mark.slow
@@ -318,8 +318,9 @@ def test_tutorial_edits_produce_the_documented_violations(tmp_path: Path) -> Non
             ["bash", "-ec", script], cwd=CHECK.parents[1], capture_output=True, text=True, check=False
         )
         (found,) = re.findall(f"{result}\nSteps: ([^.]*)", done.stdout)
-        # With several workers, TLC may reorder the steps or add some.
-        assert set(re.findall(r"\w+", steps)) <= set(re.findall(r"\w+", found))
+        # With several workers, TLC may reorder the steps, add some, or choose other arguments.
+        words = re.compile(r"[A-Z]\w+|forever")
+        assert set(words.findall(steps)) <= set(words.findall(found))
 
 
 Edit = tuple[str, str, str]

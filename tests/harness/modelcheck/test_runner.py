@@ -108,6 +108,9 @@ def test_run_fails_only_if_results_differ_from_the_manifest(run: Run, specs: Pat
     assert "Returns is violated, but was expected to hold" in surprises["MCCounter_Live"]
     assert "Bounded holds, but was expected to be violated" in surprises["no_limit"]
     assert set(surprises) == {"MCCounter", "MCCounter_ReachFull", "MCCounter_Live", "no_limit"}
+    assert parse_runs(result)["MCCounter_Live"]["cause"] == "BROKEN GUARANTEE"
+    change(specs, "counter/Counter.toml", "coverage = true", "coverage = false")
+    assert "STALE COUNT Counter MCCounter: distinct is 8" in run("--only", "MCCounter").output
 
 
 @pytest.mark.slow
