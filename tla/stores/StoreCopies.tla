@@ -14,6 +14,9 @@
 (* keep up with busy members. So the leader demands a fixed number: the one  *)
 (* that it knew at the first hello. Only a store in use can catch up to it.  *)
 (*                                                                           *)
+(* A running host may be led to the other store. It stops once it reads a    *)
+(* counter below one that it has seen, and never advances such a store.      *)
+(*                                                                           *)
 (* Not modelled: leases and tokens, which let only one host write at a time, *)
 (* database failovers, which reset the recorded counter, and the delay of    *)
 (* the hosts' reports to the leader.                                         *)
@@ -32,6 +35,7 @@ CONSTANTS
 VARIABLES
   \* @owner: host
   wrote,      \* host: whether it has written since it last advanced the counter
+  known,      \* host: the highest counter that it has seen since it joined
   starts,     \* host: the store with which it is trying to join, or None
   seen,       \* host: the counter in its hello, or Unread
   \* @owner: network
@@ -44,7 +48,7 @@ VARIABLES
   progress    \* store: its counter
 
 joining == <<starts, seen, demanded>>
-vars == <<joining, uses, wrote, recorded, acked, id, data, progress>>
+vars == <<joining, uses, wrote, known, recorded, acked, id, data, progress>>
 
 None == "none"
 Unread == Writes + 1
@@ -55,6 +59,7 @@ UnwantedId == IF ChangesId THEN "changed" ELSE NamespaceId
 Init ==
     /\ uses = [h \in Hosts |-> None]
     /\ wrote = [h \in Hosts |-> FALSE]
+    /\ known = [h \in Hosts |-> 0]
     /\ starts = [h \in Hosts |-> None]
     /\ seen = [h \in Hosts |-> Unread]
     /\ demanded = [h \in Hosts |-> 0]
@@ -72,7 +77,7 @@ Read(h, s) ==
     /\ starts[h] \in {None, s} /\ seen[h] = Unread
     /\ starts' = [starts EXCEPT ![h] = s]
     /\ seen' = [seen EXCEPT ![h] = progress[s]]
-    /\ UNCHANGED <<demanded, uses, wrote, recorded, acked, id, data, progress>>
+    /\ UNCHANGED <<demanded, uses, wrote, known, recorded, acked, id, data, progress>>
 
 \* The members may have advanced the counter since that read, so the leader asks for another one.
 \* @actor: host h
@@ -80,7 +85,7 @@ ReadAgain(h) ==
     /\ seen[h] < recorded /\ demanded[h] = 0
     /\ demanded' = [demanded EXCEPT ![h] = recorded]
     /\ seen' = [seen EXCEPT ![h] = Unread]
-    /\ UNCHANGED <<starts, uses, wrote, recorded, acked, id, data, progress>>
+    /\ UNCHANGED <<starts, uses, wrote, known, recorded, acked, id, data, progress>>
 
 IsRefused(h) == seen[h] < demanded[h]
 
@@ -91,6 +96,7 @@ Join(h, s) ==
     /\ \A other \in Hosts : uses[other] \in {None, s}
     /\ seen[h] >= (IF demanded[h] > 0 THEN demanded[h] ELSE recorded)
     /\ uses' = [uses EXCEPT ![h] = s]
+    /\ known' = [known EXCEPT ![h] = seen[h]]
     /\ starts' = [starts EXCEPT ![h] = None]
     /\ seen' = [seen EXCEPT ![h] = Unread]
     /\ demanded' = [demanded EXCEPT ![h] = 0]
@@ -103,18 +109,33 @@ GiveUp(h) ==
     /\ starts' = [starts EXCEPT ![h] = None]
     /\ seen' = [seen EXCEPT ![h] = Unread]
     /\ demanded' = [demanded EXCEPT ![h] = 0]
-    /\ UNCHANGED <<uses, wrote, recorded, acked, id, data, progress>>
+    /\ UNCHANGED <<uses, wrote, known, recorded, acked, id, data, progress>>
 
 \* Without members, no location shows which store is in use, so earlier demands no longer suffice.
-\* @actor: host h
-Stop(h) ==
-    /\ uses[h] # None
-    /\ Crashes \/ (~wrote[h] /\ recorded >= progress[uses[h]])
+Leaves(h) ==
     /\ uses' = [uses EXCEPT ![h] = None]
     /\ wrote' = [wrote EXCEPT ![h] = FALSE]
+    /\ known' = [known EXCEPT ![h] = 0]
     /\ LET isLast == \A other \in Hosts \ {h} : uses[other] = None
        IN demanded' = IF isLast THEN [g \in Hosts |-> 0] ELSE demanded
     /\ UNCHANGED <<starts, seen, recorded, acked, id, data, progress>>
+
+\* @actor: host h
+Stop(h) ==
+    /\ uses[h] # None
+    /\ Crashes \/ (~wrote[h] /\ recorded >= known[h])
+    /\ Leaves(h)
+
+\* A running host reads a lower counter than it has seen. It stops serving, and then tries to join again.
+\* @actor: host h
+LeaveCopy(h) == uses[h] # None /\ progress[uses[h]] < known[h] /\ Leaves(h)
+
+\* Even an idle host reads the counter three times per lease.
+\* @actor: host h
+Poll(h) ==
+    /\ uses[h] # None /\ progress[uses[h]] > known[h]
+    /\ known' = [known EXCEPT ![h] = progress[uses[h]]]
+    /\ UNCHANGED <<joining, uses, wrote, recorded, acked, id, data, progress>>
 
 \* @actor: host h
 Write(h) ==
@@ -122,11 +143,12 @@ Write(h) ==
     /\ acked' = acked + 1
     /\ data' = [data EXCEPT ![uses[h]] = @ \cup {acked + 1}]
     /\ wrote' = [wrote EXCEPT ![h] = TRUE]
-    /\ UNCHANGED <<joining, uses, recorded, id, progress>>
+    /\ UNCHANGED <<joining, uses, known, recorded, id, progress>>
 
 \* @actor: host h
 Advance(h) ==
-    /\ wrote[h]
+    /\ wrote[h] /\ progress[uses[h]] >= known[h]
+    /\ known' = [known EXCEPT ![h] = progress[uses[h]] + 1]
     /\ wrote' = [wrote EXCEPT ![h] = FALSE]
     /\ progress' = [progress EXCEPT ![uses[h]] = @ + 1]
     /\ UNCHANGED <<joining, uses, recorded, acked, id, data>>
@@ -134,16 +156,16 @@ Advance(h) ==
 \* Host h reports the counter, and the log records it.
 \* @actor: host h
 Record(h) ==
-    /\ uses[h] # None /\ progress[uses[h]] > recorded
-    /\ recorded' = progress[uses[h]]
-    /\ UNCHANGED <<joining, uses, wrote, acked, id, data, progress>>
+    /\ uses[h] # None /\ known[h] > recorded
+    /\ recorded' = known[h]
+    /\ UNCHANGED <<joining, uses, wrote, known, acked, id, data, progress>>
 
 Copies(unwanted) ==
     /\ id["copy"] = None
     /\ id' = [s \in Stores |-> IF s = unwanted THEN UnwantedId ELSE NamespaceId]
     /\ data' = [data EXCEPT !["copy"] = data["original"]]
     /\ progress' = [progress EXCEPT !["copy"] = progress["original"]]
-    /\ UNCHANGED <<joining, uses, wrote, recorded, acked>>
+    /\ UNCHANGED <<joining, uses, wrote, known, recorded, acked>>
 
 \* An operator makes a test copy while hosts run.
 \* @actor: environment
@@ -160,10 +182,11 @@ Move ==
 Redirect(h, s) ==
     /\ Redirects /\ uses[h] \notin {None, s} /\ id[s] # None
     /\ uses' = [uses EXCEPT ![h] = s]
-    /\ UNCHANGED <<joining, wrote, recorded, acked, id, data, progress>>
+    /\ UNCHANGED <<joining, wrote, known, recorded, acked, id, data, progress>>
 
 Next ==
     \/ \E h \in Hosts : ReadAgain(h) \/ GiveUp(h) \/ Stop(h) \/ Write(h) \/ Advance(h) \/ Record(h)
+    \/ \E h \in Hosts : Poll(h) \/ LeaveCopy(h)
     \/ \E h \in Hosts, s \in Stores : Read(h, s) \/ Join(h, s) \/ Redirect(h, s)
     \/ CopyForTests
     \/ Move
@@ -177,7 +200,12 @@ HostsSeeAllWrites == \A h \in Hosts : uses[h] # None => data[uses[h]] = 1..acked
 \* No host is refused because its read was slow.
 OnlyCopiesAreRefused == \A h \in Hosts : IsRefused(h) => progress[starts[h]] < recorded
 
+\* An outdated copy never catches up with the log, so a host that has left it cannot join with it again. This needs
+\* hosts that have seen the recorded counter: one that has not yet polled may still advance a recent copy.
+OutdatedCopiesStayBehind == [][\A s \in Stores : id[s] # None /\ progress[s] < recorded => progress'[s] = progress[s]]_vars
+
 TypeOK ==
+    /\ known \in [Hosts -> 0..Writes]
     /\ starts \in [Hosts -> Stores \cup {None}]
     /\ seen \in [Hosts -> 0..Unread]
     /\ demanded \in [Hosts -> 0..Writes]
