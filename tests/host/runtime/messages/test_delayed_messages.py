@@ -96,6 +96,11 @@ class Sender(Actor):
         await self.context.send(Inbox, "a", due=due).take(number, asyncio.get_running_loop().time() + delay_ms / 1000)
 
     @method
+    async def post_to_each(self, receivers: list[str]) -> None:
+        for each in receivers:
+            await self.context.send(Inbox, each, due=timedelta(seconds=1)).take(0, 0)
+
+    @method
     async def post_by_message(self, plan: Plan) -> None:
         await self.context.send(Sender, self.context.actor_id).post(plan)
 
@@ -253,6 +258,24 @@ async def test_failing_receivers_hold_up_no_other(cluster: ActorTestCluster, cap
     assert "reminders are late" not in caplog.text
 
 
+async def check_many_failing_receivers(cluster: ActorTestCluster, count: int = 450) -> None:
+    sender = cluster.client.actor(Sender, "s")
+    for first in range(0, count, 450):
+        await sender.post_to_each([f"broken-{number}" for number in range(first, first + 450)])
+    await cluster.advance(2 * SECOND)
+    await sender.post([(number, 0) for number in range(150)])
+    await cluster.advance(SECOND)
+    assert await read(cluster) == list(range(150)), "DelayedArrive"
+
+
+@slow
+async def test_more_failing_receivers_than_any_limit_hold_up_no_other(cluster: ActorTestCluster) -> None:
+    await check_many_failing_receivers(cluster, 1_350)
+    await cluster.client.actor(Sender, "s").post([(150, None)])
+    await cluster.advance(SECOND)
+    assert await read(cluster) == list(range(151))
+
+
 async def check_recovery(cluster: ActorTestCluster) -> None:
     sender = cluster.client.actor(Sender, "s")
     await sender.post([(number, SECOND) for number in range(320)], to="broken")
@@ -394,6 +417,7 @@ def test_a_corrupt_entry_becomes_a_message_that_blocks_no_receiver() -> None:
     [
         catching("alarms_forget_overlapping_commits", check_overlapping_commits, "AlarmIsInTime"),
         catching("receivers_share_one_backlog", check_failing_receivers, "DelayedArrive"),
+        catching("failing_messages_take_room", check_many_failing_receivers, "DelayedArrive"),
         catching("due_messages_overtake_parked_ones", check_recovery, "DelayedKeepOrder"),
     ],
 )
