@@ -109,7 +109,9 @@ def check_releases(
     strategies: Mapping[Any, st.SearchStrategy[Any]] | None = None,
     data: st.DataObject | None = None,
 ) -> None:
-    """Check that two releases of an actor class can share stored state and entries across an upgrade and a rollback.
+    """Check that two releases of an actor class can share their state and calls across an upgrade and a rollback.
+
+    A host compares a class with all earlier releases, so also check against one whose fields you have since removed.
 
     One release saves a generated state. The other loads it, reorders or removes items, and saves it. The first must
     then load the same value as if it had made those changes itself. If `newer` has a higher `version`, rollback is
@@ -123,9 +125,10 @@ def check_releases(
         data: See `check_values`.
 
     Raises:
-        AssertionError: One release loses, changes or rejects the other's state, or the newer one would misread the
-            arguments of pending messages or the results in receipts.
-        TypeError: A class is invalid or has no persistent attribute, or the type names differ.
+        AssertionError: One release loses, changes or rejects the other's state, or would misread the arguments or
+            the results of any of its methods.
+        TypeError: A class is invalid, the newer one lacks the older one's persistent attribute, or their type names
+            differ.
         ValueError: No valid value could be generated.
 
     Example:
@@ -137,9 +140,11 @@ def check_releases(
     before, after = ActorType.from_class(older), ActorType.from_class(newer)
     if (name := before.name) != after.name:
         raise TypeError(f'{newer.__qualname__} would not find the state of {name}: set `type_name = "{name}"` in it')
-    if before.persistent is None or after.persistent is None:
-        raise TypeError(f"{(older if before.persistent is None else newer).__qualname__} has no persistent attribute")
-    pairs = [(before.persistent, after.persistent), *_pair_maps(before, after)]
+    pairs: list[tuple[Declaration, Declaration]] = []
+    if before.persistent is not None:
+        if after.persistent is None:
+            raise TypeError(f"{newer.__qualname__} has no persistent attribute")
+        pairs = [(before.persistent, after.persistent), *_pair_maps(before, after)]
     for old, new in pairs:
         if old.version == new.version:
             _compare_fields(old.codec.shape, new.codec.shape, new.name, set())

@@ -4,6 +4,7 @@ import asyncio
 from dataclasses import dataclass, make_dataclass
 from enum import Enum, Flag
 from typing import Annotated, Any, Literal, NamedTuple, TypedDict
+from unittest.mock import AsyncMock
 
 import msgspec
 import pydantic
@@ -26,7 +27,7 @@ def counter(name, **body):
 
 
 def register(store, *classes):
-    return schemas.register_classes(store, "default", build_actor_types(classes))
+    return schemas.register_classes(store, "default", build_actor_types(classes), AsyncMock(return_value=False))
 
 
 class Mailbox(Actor):
@@ -305,6 +306,7 @@ async def test_stored_record_is_stable():
         "maps": [],
         "maps_ever": [],
         "layouts": {"version 1 of its state": [nodes]},
+        "releases": ["57d758db3f538d9a"],
     }
 
 

@@ -1,17 +1,25 @@
-"""A release that would misread a pending message or a receipt is refused, but only while one exists."""
+"""A release that would misread another's arguments or results is refused.
+
+For a rollback, and under `callboard dev`, only pending messages and receipts count.
+"""
 
 import json
 import re
+from collections.abc import AsyncIterator
 from dataclasses import make_dataclass
 from datetime import timedelta
 from enum import Enum
+from functools import partial
 from typing import NamedTuple
 
 import pytest
 
 from callboard.host import Actor, HostRefusedError, MemoryStore, method, persistent
+from callboard.server.settings import HostServiceSettings
 from callboard.testing import ActorTestCluster
 from callboard.testing.property_checks import check_releases
+from harness.seeded_bugs import BUGS, inject_bug
+from tests.support.claims import catching
 
 SIDES, REORDERED = ["BUY", "SELL"], ["SELL", "BUY"]
 
@@ -41,8 +49,8 @@ def declare(kind, value=None, intended=()):
         sends_messages = True
 
         @method
-        async def send(self, *, is_empty: bool = False) -> None:
-            await self.context.send(Book, "main").post(*() if is_empty else (value,))
+        async def send(self, *, is_empty: bool = False, due: timedelta | None = None) -> None:
+            await self.context.send(Book, "main", due=due).post(*() if is_empty else (value,))
 
     return Book, Desk
 
@@ -52,9 +60,9 @@ def declare_sides(names, intended=()):
     return declare(side, side.SELL, intended)
 
 
-async def leave_message(book, desk, **options):
+async def leave_message(book, desk, store=None, **options):
     """Return a store with a message that is pending, because its receiver's hosts have stopped."""
-    store = MemoryStore()
+    store = store or MemoryStore()
     await start(store, book, desk)
     async with ActorTestCluster([desk], store=store) as cluster:
         await cluster.client.actor(desk, "a").send(**options)
@@ -72,6 +80,24 @@ def read_remedy(refusal):
     return json.loads(re.search(r"set intended_schema_changes = (.*) in Book", str(refusal.value))[1])
 
 
+async def deploy_intended_change():
+    """Return a store on which `REORDERED` has followed `SIDES`, and the label that allowed it."""
+    await start(store := MemoryStore(), *declare_sides(SIDES))
+    labels = ()
+    for _ in ("the parameter", "the result"):
+        with pytest.raises(HostRefusedError, match="add a new method") as refusal:
+            await start(store, *declare_sides(REORDERED, labels))
+        labels = read_remedy(refusal)
+    await start(store, *declare_sides(REORDERED, labels))
+    return store, labels
+
+
+@pytest.fixture
+def development(monkeypatch):
+    settings = partial(HostServiceSettings, for_development=True)
+    monkeypatch.setattr("callboard.testing.cluster.HostServiceSettings", settings)
+
+
 def pair(*names):
     return NamedTuple("Pair", [(name, int) for name in names])
 
@@ -80,6 +106,91 @@ def order(*names):
     return make_dataclass("Order", [(name, int, 0) for name in names])
 
 
+def declare_use(use, kind):
+    """Return a class without state, whose only method passes a value that is never stored."""
+
+    class Book(Actor):
+        async def argument(self, item: kind) -> int: ...
+        async def result(self) -> kind: ...
+        async def stream(self) -> AsyncIterator[kind]:
+            yield
+
+        used = method(locals()[use], read_only=use == "result")
+
+    return Book
+
+
+@pytest.mark.parametrize("use", ["argument", "result", "stream"])
+@pytest.mark.parametrize(
+    ("old", "new"), [(order("euros"), order("cents")), (list[int], set[int]), (set[int], list[int])], ids=str
+)
+async def test_change_is_refused_although_nothing_is_stored(use, old, new):
+    async with ActorTestCluster([declare_use(use, old)]) as cluster:
+        with pytest.raises(HostRefusedError, match="or add a new method") as refusal:
+            await cluster.add_host(actors=[declare_use(use, new)])
+    with pytest.raises(AssertionError, match=re.escape(str(refusal.value))):
+        check_releases(declare_use(use, old), declare_use(use, new))
+
+
+async def test_rename_over_three_releases_needs_a_label():
+    store = MemoryStore()
+    for fields in (["euros"], ["euros", "cents"], ["euros"]):
+        await start(store, *declare(order(*fields)))
+    with pytest.raises(HostRefusedError, match="replaces `euros` by `cents`"):
+        await start(store, *declare(order("cents")))
+
+
+async def test_only_the_previous_release_is_a_rollback():
+    store, labels = await deploy_intended_change()
+    await start(store, *declare_sides(REORDERED))
+    with pytest.raises(HostRefusedError, match="add a new method"):
+        await start(store, *declare_sides(SIDES))
+    for release in ((REORDERED, labels), (SIDES,), (REORDERED, labels), (SIDES,)):
+        await start(store, *declare_sides(*release))
+    with pytest.raises(HostRefusedError, match="add a new method"):
+        await start(store, *declare_sides(REORDERED))
+
+
+async def check_rollback_waits_for_a_message(due):
+    store, labels = await deploy_intended_change()
+    newer = declare_sides(REORDERED, labels)
+    await leave_message(*newer, store, due=due)
+    with pytest.raises(HostRefusedError, match="pending messages are delivered"):
+        await start(store, *declare_sides(SIDES))
+    await start(store, *newer)
+    assert await start(store, *declare_sides(SIDES)) == ["<Side.SELL: 1>"]
+
+
+@pytest.mark.parametrize("due", [None, timedelta(seconds=10)])
+async def test_rollback_is_refused_until_its_messages_are_delivered(due):
+    await check_rollback_waits_for_a_message(due)
+
+
+@pytest.mark.parametrize(
+    ("bug", "due"),
+    [catching("pending_messages_are_overlooked", None), catching("delayed_messages_are_overlooked", timedelta(days=1))],
+)
+async def test_seeded_bug_is_found(bug, due):
+    with inject_bug(BUGS[bug]), pytest.raises(pytest.fail.Exception, match="DID NOT RAISE"):
+        await check_rollback_waits_for_a_message(due)
+
+
+async def test_unchanged_class_starts_with_a_record_of_3_0():
+    """That release accepted a set that became a list, and kept both layouts."""
+    records = []
+    for kind in (set[int], list[int]):
+        await start(store := MemoryStore(), *declare(kind))
+        stored = (await store.load_classes("default"))["Book"]
+        records.append(json.loads(stored))
+    older, record = records
+    del record["releases"]
+    for title, layouts in older["layouts"].items():
+        record["layouts"][title] += layouts
+    await store.save_class("default", "Book", json.dumps(record).encode(), replaces=stored)
+    assert await start(store, *declare(list[int])) == []
+
+
+@pytest.mark.usefixtures("development")
 @pytest.mark.parametrize(
     ("old", "new"),
     [(pair("debit", "credit"), pair("credit", "debit")), (order("id", "euros"), order("id", "price"))],
@@ -93,6 +204,7 @@ async def test_changed_parameter_is_refused_until_its_messages_are_delivered(old
     assert await start(store, *declare(new)) == [repr(old(1, 2))]
 
 
+@pytest.mark.usefixtures("development")
 async def test_message_without_the_argument_is_no_obstacle():
     store = await leave_message(*declare_sides(SIDES), is_empty=True)
     assert await start(store, *declare_sides(REORDERED)) == ["None"]
@@ -104,6 +216,7 @@ async def test_added_field_is_accepted_while_messages_are_pending():
     assert await start(store, *declare(order("id", "coupon"))) == ["Order(id=1, coupon=0)"]
 
 
+@pytest.mark.usefixtures("development")
 async def test_declaration_accepts_one_change_and_no_other():
     store = await leave_message(*declare_sides(SIDES))
     with pytest.raises(HostRefusedError) as refusal:
@@ -113,6 +226,7 @@ async def test_declaration_accepts_one_change_and_no_other():
     assert await start(store, *declare_sides(REORDERED, read_remedy(refusal))) == ["<Side.BUY: 2>"]
 
 
+@pytest.mark.usefixtures("development")
 @pytest.mark.parametrize("deletes", [False, True])
 async def test_changed_result_is_refused_while_a_receipt_exists(deletes):
     book, _ = declare_sides(SIDES)
@@ -123,6 +237,7 @@ async def test_changed_result_is_refused_while_a_receipt_exists(deletes):
     assert await start(old.store, *declare_sides(REORDERED, read_remedy(refusal))) == []
 
 
+@pytest.mark.usefixtures("development")
 async def test_changed_result_is_accepted_after_the_receipts_of_callers_have_gone():
     book, _ = declare_sides(SIDES)
     async with ActorTestCluster([book]) as old:
@@ -130,8 +245,3 @@ async def test_changed_result_is_accepted_after_the_receipts_of_callers_have_gon
         await old.advance(300_000)
         await old.client.actor(book, "main").take()
     assert await start(old.store, *declare_sides(REORDERED)) == []
-
-
-def test_check_releases_finds_a_changed_parameter():
-    with pytest.raises(AssertionError, match="parameter `item` of `post`: Side would read the stored `BUY` as `SELL`"):
-        check_releases(declare_sides(SIDES)[0], declare_sides(REORDERED)[0])
