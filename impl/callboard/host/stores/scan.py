@@ -1,4 +1,4 @@
-"""Pages through the states or entries of an actor type, or the reminders of an actor.
+"""Pages through the states or entries of an actor type, or what one actor stores.
 
 A page of states or entries is one query, whatever the number of its actors. Only its size bounds a scan's memory.
 """
@@ -9,9 +9,10 @@ from typing import Protocol, cast
 
 from attrs import evolve, frozen
 
-from callboard.host.stores.base import ActorKey, ActorQuery, Reminder, ReminderQuery, StateStore, Stored
+from callboard.host.stores.base import ActorKey, ActorQuery, EntryStore, Reminder, ReminderQuery, StateStore, Stored
 from callboard.host.stores.checks import check_key
-from callboard.host.stores.entries import EntryKeys
+from callboard.host.stores.entries import EntryKeys, EntryRange
+from callboard.host.stores.receipts import RESERVED_END, RESERVED_FIRST
 
 PAGE_SIZE = 500
 """The most states or entries in a page."""
@@ -142,3 +143,15 @@ async def list_actor_reminders(
         if len(page) < query.limit or page[-1].key != key:
             return tuple(found)
         query = evolve(query, after=page[-1].place)
+
+
+async def find_unused_version(store: StateStore, key: ActorKey, fence: int) -> int | None:
+    """Return an actor's version if it stores nothing, as `forget_unused` requires; else None. Raises StoreError."""
+    stored = await store.load(key, fence)
+    if stored.value is not None or await list_actor_reminders(store, key, with_messages=True):
+        return None
+    if hasattr(store, "peek_entries"):  # without a state, an actor has only reserved entries
+        _, reserved = await cast("EntryStore", store).peek_entries(key, EntryRange(RESERVED_FIRST, RESERVED_END, 1))
+        if reserved:
+            return None
+    return stored.version
