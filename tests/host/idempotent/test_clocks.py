@@ -59,6 +59,16 @@ def test_two_wrong_readings_far_apart_are_not_a_lasting_step(step_ms: int) -> No
     assert read_errors_ms(clock, bounds) == {0}
 
 
+@STEPS
+def test_first_reading_that_differs_from_the_leaders_is_trusted_after_five_idle_minutes(step_ms: int) -> None:
+    bounds = ReceiptClock(clock := ManualClock(offset_ms=step_ms))
+    bounds.compare(0)
+    clock.passed_ms += TRUSTED_AFTER_MS - 1
+    assert read_errors_ms(clock, bounds) == {0, step_ms}
+    clock.passed_ms += 1
+    assert read_errors_ms(clock, bounds) == {step_ms}
+
+
 @pytest.mark.slow
 @STEPS
 @pytest.mark.parametrize("paid_at", ["before", "during"])

@@ -35,6 +35,10 @@ class Cleaner:
         self._receipt_clock = ReceiptClock(clock)
         self._pending: asyncio.TimerHandle | asyncio.Task[None] | None = None
 
+    def compare_clock(self, leader_offset_ms: int) -> None:
+        """See `ReceiptClock.compare`."""
+        self._receipt_clock.compare(leader_offset_ms)
+
     def start(self) -> None:
         """Schedule the first cleanup. The host must have joined."""
         self._schedule_check()

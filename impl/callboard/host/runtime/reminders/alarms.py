@@ -142,12 +142,13 @@ class Alarms:
             StoreError: The store cannot be read.
         """
         # No clock has a part in a datetime, so its row names no time at which it was set.
-        set_ms, delay = (self._clock.wall_ms(), due) if isinstance(due, timedelta) else (0, due - _EPOCH)
+        now_ms = self._clock.wall_ms() - self._clock.measure_doubt_ms()
+        set_ms, delay = (now_ms, due) if isinstance(due, timedelta) else (0, due - _EPOCH)
         due_ms = max(1, set_ms - delay // -_MILLISECOND)  # rounded up
         if due_ms > _LAST_MS + 1:
             raise ValueError(f"due: {due} ends after the year 9999")
         jump_ms = self._clock.clock.wall_ms() - set_ms if set_ms else 0
-        if jump_ms > STEP_MS:  # the steady clock still ignores this jump
+        if jump_ms > STEP_MS:  # the steady clock still ignores this jump, or doubts its first reading
             row = evolve(row, period_ms=jump_ms)
         delays = activation.transaction.committer.delays or await self._load(activation)
         if delays.stored.number >= delayed.DELAYED_PER_ACTOR_MAX and not exempt:
@@ -196,7 +197,7 @@ class Alarms:
         delays = committer.delays or await self._load(activation)
         steady_ms = self._clock.wall_ms()
         # After a step back that the steady clock still ignores, a datetime from `context.now()` would be early by it.
-        now_ms = min(steady_ms, self._clock.clock.wall_ms())
+        now_ms = min(steady_ms - self._clock.measure_doubt_ms(), self._clock.clock.wall_ms())
         delays.begin_reading()
         due, alarm_ms = await _read_due(committer, now_ms)
         if (search := self._find_search(activation, delays, steady_ms)) is not None:
@@ -219,7 +220,7 @@ class Alarms:
         else:
             next_ms = min(next_ms, search_ms)
         if now_ms < next_ms <= steady_ms:  # the queue follows the steady clock, and would not wait
-            return steady_ms + min(next_ms - now_ms, self._settings.retry_ms)
+            return max(steady_ms + min(next_ms - now_ms, self._settings.retry_ms), self._clock.postpone(next_ms))
         return next_ms
 
     def _find_search(self, activation: Activation, delays: Delays, now_ms: int) -> FastClockSearch | None:

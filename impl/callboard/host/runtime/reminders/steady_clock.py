@@ -1,7 +1,8 @@
 """A wall clock for reminders that ignores transient jumps.
 
 Firing a year early cannot be undone, while firing minutes late costs little. Stored times are never corrected, because
-a host that starts with its clock behind would corrupt them all.
+a host that starts with its clock behind would corrupt them all. For the same reason, a host that starts ahead of the
+leader stores its own times, although it waits for the leader's before it acts on those of others.
 """
 
 import asyncio
@@ -40,6 +41,38 @@ class SteadyClock:
     _pending_jump: tuple[int, int] | None = field(init=False, default=None)
     """An offset that is not accepted yet, and when it first appeared."""
     _check: asyncio.TimerHandle | None = field(init=False, default=None)
+    _leader_offset_ms: int | None = field(init=False, default=None)
+    """The leader's, if the offset with which the host has started is higher."""
+
+    def compare(self, leader_offset_ms: int) -> None:
+        """Doubt the first reading for `JUMP_DELAY_MS` if it is ahead of the leader's, given like `_offset_ms`."""
+        if self.wall_ms() - self.clock.now_ms() > leader_offset_ms + STEP_MS:
+            self._leader_offset_ms = leader_offset_ms
+
+    def measure_doubt_ms(self) -> int:
+        """Return how far `wall_ms` is ahead of the leader's time while that is in doubt, and otherwise 0."""
+        if self._leader_offset_ms is None:
+            return 0
+        wall_ms, now_ms = self.wall_ms(), self.clock.now_ms()
+        if now_ms >= self._since_ms + JUMP_DELAY_MS and self._pending_jump is None:  # a jump may be the correction
+            self._leader_offset_ms = None
+            return 0
+        return wall_ms - now_ms - self._leader_offset_ms
+
+    def postpone(self, due_ms: int, set_ms: int = 0) -> int:
+        """Return when to check a stored due time: once the leader's clock has reached it too, or the doubt has ended.
+
+        Args:
+            due_ms: The due time.
+            set_ms: When it was computed. If that was after this host's start, the same clock has set and checks it.
+        """
+        if not (doubt_ms := self.measure_doubt_ms()):
+            return due_ms
+        wall_ms = self.wall_ms()
+        started_ms = wall_ms - self.clock.now_ms() + self._since_ms
+        if set_ms >= started_ms:
+            return due_ms
+        return max(due_ms, min(due_ms + doubt_ms, max(started_ms + JUMP_DELAY_MS, wall_ms + CLOCK_CHECK_MS)))
 
     def wall_ms(self) -> int:
         """Return the Unix time in milliseconds."""
@@ -65,11 +98,13 @@ class SteadyClock:
         if self._pending_jump is None:
             return
         offset_ms, jumped_ms = self._pending_jump
-        if self.clock.now_ms() - jumped_ms < min(JUMP_DELAY_MS, jumped_ms - self._since_ms):
+        is_correction = self._leader_offset_ms is not None and abs(offset_ms - self._leader_offset_ms) <= STEP_MS
+        if not is_correction and self.clock.now_ms() - jumped_ms < min(JUMP_DELAY_MS, jumped_ms - self._since_ms):
             self._schedule_check()
             return
         log.warning("the clock jump has persisted: reminders now use the new time")
         self._offset_ms, self._since_ms, self._pending_jump = offset_ms, jumped_ms, None
+        self._leader_offset_ms = None
         self.jumped()
 
     def close(self) -> None:
