@@ -7,7 +7,7 @@ from pathlib import Path
 
 from harness.cluster.processes import REPOSITORY, ProcessError
 
-RELEASES = {"1.0.0": "940961ef", "1.1.0": "272e09af", "1.1.1": "fc84e2d2", "2.0.0": "5c207c4b"}
+RELEASES = {"1.0.0": "940961ef", "1.1.0": "272e09af", "1.1.1": "fc84e2d2", "2.0.0": "5c207c4b", "3.0.0": "87517fd0"}
 """The commit of each earlier release, oldest first."""
 
 

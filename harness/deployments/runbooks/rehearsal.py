@@ -2,7 +2,7 @@
 
 Each step makes an admin change that must survive, then runs a procedure with callboard's own commands. promtool
 evaluates the shipped alert rules on replica and host metrics. Exits with 0 only if no acknowledged change was lost
-without a warning, no call ran twice, and no false alert fired.
+without a warning, no call or message counted twice, and no false alert fired.
 """
 
 import asyncio
@@ -26,7 +26,6 @@ from rich.console import Console
 from rich.markup import escape
 from rich.table import Table
 
-from callboard import __version__
 from callboard.core.state.feature_levels import KNOWN_FEATURE_LEVEL
 from callboard.host import CallSettings, Router
 from callboard.protos.generated import admin_pb2
@@ -36,7 +35,7 @@ from harness.cluster.alerts import HOSTS as HOSTS_JOB
 from harness.cluster.alerts import Scraper, Target
 from harness.cluster.certificates import CertificateAuthority, replica_identity
 from harness.cluster.etcd import EtcdCluster
-from harness.cluster.hosts import demo_host
+from harness.cluster.hosts import HostProcess
 from harness.cluster.processes import (
     CALLBOARD,
     HOST,
@@ -52,6 +51,7 @@ from harness.cluster.processes import (
 )
 from harness.demo.host import NAMESPACE
 from harness.demo.load import CALL_TIMEOUT_MS, FLAGS, HOSTS, SLOT_BITS, Finished, LoadTest, main, pauses_ms, verify
+from harness.deployments.runbooks import agent_check, payments
 from harness.deployments.runbooks.earlier_wheel import RELEASES, unpack_wheel
 from harness.tools.documents import make_terminal_table
 
@@ -62,10 +62,14 @@ ROOM_BYTES = 4096
 LOST_REPLICA_ALERTS = frozenset({"CallboardReplicaDown", "CallboardReplicaIsolated"})
 OUTAGE_ALERTS = LOST_REPLICA_ALERTS | {"CallboardNoLeader", "CallboardHostWithoutLease", "CallboardCallsFail"}
 """The alerts that may fire during an outage."""
-EARLIER = "2.0.0"
-"""The release to downgrade to, and to upgrade from."""
+EARLIER = "3.0.0"
+"""The release with which the cluster starts, and to which it is downgraded."""
 EARLIER_LEVEL = 2
-"""Its feature level. The cluster starts with it, so that it can be downgraded."""
+"""Its feature level."""
+FAILING_WORK_ALERTS = frozenset({"CallboardScheduledWorkFails"})
+"""The messages to frozen accounts fail until the upgrade is over."""
+MESSAGES_DEADLINE_S = 120
+"""Longer than a message's delay, and than the backoff of one that has failed."""
 
 
 @define
@@ -96,6 +100,9 @@ class Rehearsal(LoadTest):
 
     host_ports: Mapping[str, Sequence[int]]
     """Each host's call port and metrics port."""
+    earlier: Mapping[str, str]
+    """The environment in which a process runs the earlier release."""
+    stops_after_upgrade: bool
     ca: CertificateAuthority = Factory(CertificateAuthority)
     open_router: AsyncExitStack = Factory(AsyncExitStack)
     """Closes the current router."""
@@ -111,40 +118,64 @@ class Rehearsal(LoadTest):
     scraper: Scraper = Factory(lambda self: Scraper(self._iter_targets), takes_self=True)
 
     async def _run_events(self) -> None:
-        earlier = await asyncio.to_thread(unpack_wheel, RELEASES[EARLIER], self.directory)
-        with EtcdCluster(self.directory / "etcd") as etcd:
-            began_ns = time.monotonic_ns()
-            async with self.scraper.run_in_background():
-                await self._run_planned(earlier)
+        began_ns = time.monotonic_ns()
+        async with self.scraper.run_in_background():
+            await self._run_growth()
+            await self._run_upgrade()
+            if not self.stops_after_upgrade:
+                async with self.step("rotate CA and certificates"):
+                    await self._rotate()
                 await self._run_unplanned()
-                await self._run_later_releases(etcd)
+                with EtcdCluster(self.directory / "etcd") as etcd:
+                    await self._run_later_releases(etcd)
         for alert, after_s in (await self.scraper.list_fired()).items():
             self.costs[self.event_at(began_ns + after_s * 10**9)].alerts.append(alert.name)
 
-    async def _run_planned(self, earlier: Path) -> None:
-        async with self.step("baseline (no fault)"):
+    async def _run_growth(self) -> None:
+        async with self.step(f"baseline on {EARLIER}"):
             pass
         async with self.step("grow from 1 to 3 replicas"):
             await self._resize(self.make_group(3, "--await-restore"))
-        async with self.step("restart replicas and hosts"), self.open_router.pop_all():
+        async with self.step("restart hosts and router"), self.open_router.pop_all():
             # A router follows a restore only at its configured addresses, so it needs the new ones too.
             router = _make_router(self.cluster.addresses)
             await (await self.open_router.enter_async_context(router)).ready()
             self.router = router
-            await self._restart_replicas()
-            await self._restart_hosts()
-            await self._expect_release(__version__)
-        async with self.step(f"downgrade to {EARLIER}"):
-            environment = {"PYTHONPATH": f"{earlier}{os.pathsep}{REPOSITORY}"}
-            await self._restart_hosts(environment)
-            await self._restart_replicas(environment)
-            await self._expect_release(EARLIER)
-        async with self.step(f"upgrade from {EARLIER}"):
-            await self._restart_replicas()
-            await self._restart_hosts()
-            await self._expect_release(__version__)
-        async with self.step("rotate CA and certificates"):
-            await self._rotate()
+            await self._restart_hosts(self.earlier)
+            await self._expect_release(is_earlier=True)
+
+    async def _run_upgrade(self) -> None:
+        """Upgrade, downgrade and upgrade again, one process at a time, with pending messages and live receipts."""
+        paying = payments.Payments(lambda: self.router.client)
+        async with paying.run_in_background():
+            await self._expect_doctor_finding("PermissionError")
+            async with self.step(f"upgrade from {EARLIER}", FAILING_WORK_ALERTS):
+                await self._restart_replicas()
+                await self._restart_hosts()
+                await self._expect_release(is_earlier=False)
+            async with self.step("refuse an agent", FAILING_WORK_ALERTS):
+                await agent_check.expect_refusal(self.cluster.addresses, self.directory)
+            async with self.step(f"downgrade to {EARLIER}", FAILING_WORK_ALERTS):
+                await self._restart_hosts(self.earlier)
+                await self._restart_replicas(self.earlier)
+                await self._expect_release(is_earlier=True)
+            async with self.step("upgrade, raise level early", FAILING_WORK_ALERTS):
+                await self._restart_hosts()
+                await self._upgrade_too_early()
+                await self._expect_release(is_earlier=False)
+            async with self.step("accept an agent", FAILING_WORK_ALERTS):
+                await agent_check.expect_shards(self.cluster.addresses, self.directory)
+                await self._run_cli("namespace", "delete", agent_check.NAMESPACE, "--yes", self.addresses)
+
+        async def arrived() -> bool:
+            await asyncio.sleep(1)
+            return not await paying.count_pending()
+
+        async with self.step("repeat all payments", FAILING_WORK_ALERTS):
+            self.console.print(f"{await paying.count_pending()} of {len(paying)} payments are pending")
+            self.failures += await paying.repeat()
+            await wait_until(arrived, deadline_s=MESSAGES_DEADLINE_S, what="every payment has arrived")
+            self.failures += await paying.check()
 
     async def _run_unplanned(self) -> None:
         async with self.step("lose a disk, replace it", LOST_REPLICA_ALERTS):
@@ -160,8 +191,6 @@ class Rehearsal(LoadTest):
             await self._restore()
 
     async def _run_later_releases(self, etcd: EtcdCluster) -> None:
-        async with self.step("raise level early"):
-            await self._upgrade_too_early()
         async with self.step("move to etcd"):
             await self._resize(self.make_group(3, "--await-restore", *etcd.flags, engine="etcd"))
         async with self.step("raise level early (etcd)"):
@@ -231,14 +260,21 @@ class Rehearsal(LoadTest):
                 *tls,
                 *flags,
             )
-            servers.append(ServerProcess(name, each, directory / name, more, program=self.program))
+            environment = self.earlier if self.level == EARLIER_LEVEL else None
+            servers.append(ServerProcess(name, each, directory / name, more, environment, program=self.program))
         return servers
 
     def make_host(self, name: str, environment: Mapping[str, str] | None = None) -> None:
         """Add an unstarted host that is configured with the current replicas."""
         calls, metrics = self.host_ports[name]
-        self.hosts[name] = demo_host(name, calls, ",".join(self.cluster.addresses), self.directory, environment)
-        self.hosts[name].command.append(f"--metrics={HOST}:{metrics}")
+        options = {
+            "cluster": ",".join(self.cluster.addresses),
+            "directory": str(self.directory),
+            "metrics": f"{HOST}:{metrics}",
+        }
+        self.hosts[name] = HostProcess(
+            name, calls, self.directory, module=[payments.__name__], options=options, environment=environment
+        )
 
     def certify(self, name: str) -> list[str]:
         """Write a new peer certificate for a replica, and return the matching flags."""
@@ -305,14 +341,15 @@ class Rehearsal(LoadTest):
             self.hosts[name].start()
             await wait_until(partial(ready, metrics), what=f"{name} is ready")
 
-    async def _expect_release(self, version: str) -> None:
-        """Raise ProcessError unless every replica and host reports this version."""
+    async def _expect_release(self, *, is_earlier: bool) -> None:
+        """Raise ProcessError unless every replica and host runs the earlier release, or unless none does."""
         request = admin_pb2.ListMembersRequest(namespace=NAMESPACE, linearizable=True)
         reply = await (await self.cluster.leader()).call_admin("ListMembers", request.SerializeToString())
         reported = [each.host.callboard_version for each in admin_pb2.ListMembersReply.FromString(reply).members]
         reported += [(await server.status()).callboard_version for server in self.cluster.servers]
-        if (found := {each.partition("+")[0] for each in reported}) != {version}:
-            raise ProcessError(f"every process should run {version}, but they report {sorted(found)}")
+        if any((each == f"{EARLIER}+{RELEASES[EARLIER]}") != is_earlier for each in reported):
+            which = "every" if is_earlier else "no"
+            raise ProcessError(f"{which} process should run {EARLIER}, but they report {sorted(set(reported))}")
 
     async def _upgrade_too_early(self) -> None:
         """Upgrade each replica with --feature-level already set, and check that the level waits for the last one."""
@@ -322,6 +359,7 @@ class Rehearsal(LoadTest):
         async def upgrade(server: ServerProcess) -> None:
             flags = server.command[server.command.index("serve") :]
             server.command = [sys.executable, "-m", *self.program, *flags, f"--feature-level={self.level}"]
+            server.environment = {}
             await self._restart(server)
 
         async def raised() -> bool:
@@ -474,17 +512,28 @@ def _make_router(addresses: Sequence[str]) -> Router:
     return Router(cluster=",".join(addresses), namespace=NAMESPACE, calls=CallSettings(timeout_ms=CALL_TIMEOUT_MS))
 
 
-async def rehearse(directory: Path, console: Console) -> Finished:
+async def rehearse(directory: Path, console: Console, *, stops_after_upgrade: bool) -> Finished:
     """Run and verify the rehearsal. Raises TimeoutError or ProcessError if it does not finish."""
+    package = await asyncio.to_thread(unpack_wheel, RELEASES[EARLIER], directory)
+    earlier = {"PYTHONPATH": f"{package}{os.pathsep}{REPOSITORY}"}
     lease, cluster = PortLease(2 * len(HOSTS)), Cluster(2 * REPLICAS_MAX, directory=directory / "replicas")
     ports = {name: lease.ports[2 * number : 2 * number + 2] for number, name in enumerate(HOSTS)}
     router = _make_router(cluster.addresses[:1])
-    rehearsal = Rehearsal(cluster, router, {}, directory, console, host_ports=ports)
+    rehearsal = Rehearsal(
+        cluster,
+        router,
+        {},
+        directory,
+        console,
+        host_ports=ports,
+        earlier=earlier,
+        stops_after_upgrade=stops_after_upgrade,
+    )
     try:
         cluster.servers = rehearsal.make_group(1, beside=False)
         cluster.start()
         for name in HOSTS:
-            rehearsal.make_host(name)
+            rehearsal.make_host(name, earlier)
         namespace = admin_pb2.CreateNamespaceRequest(name=NAMESPACE, policy="exclusive", slot_bits=SLOT_BITS)
         await (await cluster.leader()).call_admin("CreateNamespace", namespace.SerializeToString())
         async with rehearsal.open_router:
@@ -499,9 +548,10 @@ async def rehearse(directory: Path, console: Console) -> Finished:
 
 
 @click.command(help=__doc__)
-def command() -> None:
+@click.option("--upgrade-only", is_flag=True, help=f"Stop after the upgrade from {EARLIER}.")
+def command(*, upgrade_only: bool) -> None:
     """Run the rehearsal."""
-    sys.exit(main("rehearsal", rehearse))
+    sys.exit(main("rehearsal", partial(rehearse, stops_after_upgrade=upgrade_only)))
 
 
 if __name__ == "__main__":
