@@ -126,6 +126,8 @@ class HostRunner:
         """Whether a leader has confirmed that this host is no longer a member."""
         self.for_development = False
         """Whether the last welcome came from `callboard dev`."""
+        self.leader_offset_ms: int | None = None
+        """The Unix time in the last welcome, minus this host's monotonic time. None if the welcome had none."""
         self.feature_level = 0
         """The highest feature level that a welcome has announced."""
         self.store = Claim() if create_claim is None else create_claim(self.connection, self.handle)
@@ -392,6 +394,8 @@ class HostRunner:
                     return Disconnected(dial.connection, mismatch)
                 if isinstance(event, WelcomeReceived):
                     self.for_development = message.welcome.for_development
+                    leader_ms = message.welcome.wall_ms
+                    self.leader_offset_ms = leader_ms - self._system.clock.now_ms() if leader_ms else None
                     self.feature_level = max(self.feature_level, message.welcome.feature_level)
                     self._warn_of_older_leader(event.welcome.epoch)
                     event = await self.store.take(event)

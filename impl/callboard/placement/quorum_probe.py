@@ -1,13 +1,16 @@
-"""Probes replicas, to find one that is in contact with a quorum, and to confirm learned addresses."""
+"""Probes replicas, to find one with a quorum, to confirm learned addresses, and to recognize `callboard dev`."""
 
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
 
+from google.protobuf.message import DecodeError
+
 from callboard.core.hosts.leases import PROBE_HOLD_MS, probe_backoff_ms
 from callboard.core.hosts.replicas import ReplicaAddresses
 from callboard.core.state.table_view import TableView
 from callboard.protos.convert import MESSAGE_BYTES_MAX
+from callboard.protos.generated import host_pb2
 from callboard.system import System
 from callboard.transport import Channel, Code, StatusError
 from callboard.transport.tls import CertificateReloader
@@ -84,6 +87,18 @@ async def find_replica(
     finally:
         for channel in found.values():
             await channel.close()
+
+
+async def is_for_development(address: str, system: System, certificates: CertificateReloader | None) -> bool:
+    """Return whether a replica is `callboard dev`. One that does not answer is not."""
+    channel = system.transport.dial(address, message_bytes=MESSAGE_BYTES_MAX, certificates=certificates)
+    try:
+        reply = await channel.unary(AWAIT_QUORUM, b"", timeout_ms=PROBE_HOLD_MS + SLACK_MS)
+        return host_pb2.AwaitQuorumReply.FromString(reply).for_development
+    except StatusError, DecodeError:
+        return False
+    finally:
+        await channel.close()
 
 
 class AddressLearner:

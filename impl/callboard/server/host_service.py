@@ -194,7 +194,7 @@ class HostService:
             raise StatusError(Code.RESOURCE_EXHAUSTED, text)
         if not await self._probes.wait():
             raise (SHUTTING_DOWN if self._epochs.stopped else NO_QUORUM).error()
-        return host_pb2.AwaitQuorumReply()
+        return host_pb2.AwaitQuorumReply(for_development=self._settings.for_development)
 
     async def _read_first_hello(self, call: ServerCall) -> host_pb2.Hello:
         timeout_s = self._settings.hello_timeout_ms / 1000

@@ -555,6 +555,7 @@ def test_doctor_reports_only_what_it_observed() -> None:
 
     (clock,) = diagnose(evolve(found, hosts=[evolve(healthy, clock_ms=(9000, 9000)), evolve(healthy, namespace="b")]))
     assert clock.what.startswith("The clock of host h of namespace a is 9 s ahead")
+    assert clock.what.endswith("goes by the earlier of its time and that of replica r1.")
 
     for unanswered in (Unanswered.CERTIFICATE, Unanswered.NO_ROUTE):  # the cause may be at the operator's machine
         (finding,) = diagnose(evolve(found, hosts=[evolve(healthy, health=None, unanswered=unanswered)]))

@@ -27,7 +27,6 @@ type Suspect = Callable[[Plan, Deposit], bool]
 
 PLANS_MAX = 15
 """Of the plans in which a seeded bug can show, how many may pass before it does."""
-SWAP = {Event.SWAPPING_DEPLOY}
 DELIVERIES = {Route.CALL_FROM_MESSAGE, Route.CALL_FROM_REMINDER}
 
 
@@ -49,14 +48,8 @@ SUSPECTS: dict[str, tuple[str, Suspect]] = {
         "AnswersAreTrue",
         lambda plan, each: has_own_key(plan, each) and each.route is Route.CALL and Event.DEPLOY in plan.events,
     ),
-    "pending_messages_are_overlooked": (
-        "StoredDataKeepsItsMeaning",
-        lambda plan, each: is_stored_message(plan, each) and plan.events == SWAP and not plan.is_idempotent,
-    ),
-    "changed_parameters_are_always_refused": (
-        "HarmlessReleasesStart",
-        lambda plan, _: plan.events == {Event.SWAPPING_DEPLOY} and not plan.is_idempotent,
-    ),
+    "changed_calls_are_accepted": ("StoredDataKeepsItsMeaning", lambda plan, _: plan.events == {Event.SWAPPING_DEPLOY}),
+    "added_fields_are_refused": ("HarmlessReleasesStart", lambda plan, _: plan.events == {Event.DEPLOY}),
     "first_byte_identifies_raw_state": (
         "SeenIsStored",
         lambda plan, each: plan.receiver is Receiver.RAW and each.first_byte == 0xC1,
@@ -79,10 +72,6 @@ SUSPECTS: dict[str, tuple[str, Suspect]] = {
         lambda plan, each: is_stored_message(plan, each) and each.trouble is Trouble.TELLER_FAILS_ONCE,
     ),
     "delays_are_ignored": ("DelayedAreNeverEarly", lambda _, each: (each.delay_ms or 0) >= 3_000),
-    "delayed_messages_are_overlooked": (
-        "StoredDataKeepsItsMeaning",
-        lambda plan, each: is_stored_message(plan, each) and each.delay_ms == 90_000 and plan.events == SWAP,
-    ),
     "messages_cannot_send_messages": ("MessagesArrive", lambda _, each: each.route is Route.MESSAGE_FROM_MESSAGE),
     "new_owner_ignores_reminders": (
         "RemindersFire",

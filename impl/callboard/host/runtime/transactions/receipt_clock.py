@@ -14,7 +14,7 @@ GAP_MS_MAX = 30_000
 
 @define(eq=False)
 class ReceiptClock:
-    """Gives two bounds for the Unix time, which differ only after a step of the wall clock.
+    """Gives two bounds for the Unix time, which differ after a step of the wall clock, or a start with a doubted one.
 
     Until a step has lasted, the host cannot know whether the old time or the new one is right. So a receipt's expiry is
     computed from the later one, and compared with the earlier one. Either mistake then only keeps a receipt for longer.
@@ -28,9 +28,17 @@ class ReceiptClock:
     _observed_ms: int = field(init=False, default=0)
     """For how long all readings have had the last offset."""
 
+    _gap_ms_max: int = field(init=False, default=GAP_MS_MAX)
+
     def __attrs_post_init__(self) -> None:
         self._last_read_ms = self._clock.now_ms()
         self._trusted_offset_ms = self._last_offset_ms = self._clock.wall_ms() - self._last_read_ms
+
+    def compare(self, leader_offset_ms: int) -> None:
+        """Treat the first reading as a step from the leader's time, which is given like `_trusted_offset_ms`."""
+        self._read()
+        self._trusted_offset_ms, self._observed_ms = leader_offset_ms, 0
+        self._gap_ms_max = TRUSTED_AFTER_MS  # a clock that has never stepped was not right between two readings
 
     def read_earliest_ms(self) -> int:
         """Return the Unix time that has passed by both readings."""
@@ -44,9 +52,9 @@ class ReceiptClock:
         now_ms, wall_ms = self._clock.now_ms(), self._clock.wall_ms()
         offset_ms = wall_ms - now_ms
         if abs(offset_ms - self._last_offset_ms) <= STEP_MS:
-            self._observed_ms += min(now_ms - self._last_read_ms, GAP_MS_MAX)
+            self._observed_ms += min(now_ms - self._last_read_ms, self._gap_ms_max)
         else:
-            self._observed_ms = 0
+            self._observed_ms, self._gap_ms_max = 0, GAP_MS_MAX
         if self._observed_ms >= TRUSTED_AFTER_MS or abs(offset_ms - self._trusted_offset_ms) <= STEP_MS:
             self._trusted_offset_ms = offset_ms
         self._last_offset_ms, self._last_read_ms = offset_ms, now_ms
