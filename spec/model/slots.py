@@ -87,7 +87,7 @@ def take_back(owners: Sequence[int], hosts: Hosts, loans: Sequence[Loan], back: 
     for position, loan in enumerate(loans):
         if loan.name in back:
             borrowed = {slot for earlier in loans[:position] if earlier.name not in back for slot in earlier.slots}
-            for slot in sorted(loan.slots, key=lambda slot, borrowed=borrowed: (slot in borrowed, slot)):
+            for slot in sorted(sorted(loan.slots), key=borrowed.__contains__):
                 if slot not in taken and list(taken.values()).count(back[loan.name]) < ceil(due[back[loan.name]]):
                     taken[slot] = back[loan.name]
     return taken

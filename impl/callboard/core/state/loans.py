@@ -10,8 +10,7 @@ A loan expires in the first batch whose time is late enough, so `apply` needs ne
 """
 
 from collections.abc import Mapping, Sequence
-
-from attrs import evolve
+from itertools import filterfalse
 
 from callboard.core.state.slot_assignment import Candidate, Claim
 from callboard.core.state.slot_records import Loan, SlotTable
@@ -72,6 +71,8 @@ def update_loans(
     for slot in changed_slots(before.owners, after.owners) if lenders else ():
         if (name := lenders.get(before.owners[slot])) is not None:
             lost.setdefault(name, []).append(slot)
+    if not lost and receivers.keys().isdisjoint(loan.name for loan in loans):
+        return loans
     kept = []
     void: set[int] = set()
     """The slots that an earlier lender has taken back, or that have a first claim and are being lent again."""
@@ -79,15 +80,11 @@ def update_loans(
     for loan in loans:
         if loan.name in receivers:
             void.update(slot for slot in loan.slots if after.owners[slot] == receivers[loan.name])
-            continue
-        kept.append(rest := _without(loan, void))
-        if not relent.isdisjoint(rest.slots):
-            void |= relent.intersection(rest.slots)
+        elif void.isdisjoint(loan.slots):
+            kept.append(loan)
+            void |= relent.intersection(loan.slots)
+        elif rest := tuple(filterfalse(void.__contains__, loan.slots)):
+            kept.append(loan._replace(slots=rest))
+            void |= relent.intersection(rest)
     added = (Loan(name, now_s, tuple(slots)) for name, slots in lost.items())
-    return (*(loan for loan in kept if loan.slots), *added)
-
-
-def _without(loan: Loan, slots: set[int]) -> Loan:
-    if slots.isdisjoint(loan.slots):
-        return loan
-    return evolve(loan, slots=tuple(slot for slot in loan.slots if slot not in slots))
+    return (*kept, *added)

@@ -24,7 +24,7 @@ from callboard.core.state.slot_records import (
 )
 from callboard.core.state.table_view import changed_slots
 
-HISTORY_BYTES = 256 * 1024
+HISTORY_BYTES = 192 * 1024
 """The limit for the encoded steps of one namespace."""
 
 type _Explanation = tuple[str, OwnerCause, str]

@@ -3,6 +3,8 @@
 import hashlib
 from array import array
 from collections.abc import Sequence
+from itertools import compress, count
+from operator import ne
 
 import msgspec
 from attrs import field, frozen
@@ -93,7 +95,7 @@ def changed_slots(before: Sequence[int], after: Sequence[int]) -> list[int]:
     for start in range(0, len(after), _PIECE):
         old, new = before[start : start + _PIECE], after[start : start + _PIECE]
         if old != new:
-            changed.extend(start + at for at, number in enumerate(new) if old[at] != number)
+            changed.extend(compress(count(start), map(ne, old, new, strict=True)))
     return changed
 
 
