@@ -16,7 +16,7 @@ from callboard.core.state.versions import Policy
 
 WITNESSES, SUSPECTS = "abcd", "xy"
 """Six hosts, so the limits allow both suspects to be drained. tests/core/state/test_drains.py covers the limits."""
-FAULTS = st.sampled_from([HostFault.STORE, HostFault.PORT, HostFault.LEASE])
+FAULTS = st.sampled_from([HostFault.STORE, HostFault.PORT, HostFault.LEASE, HostFault.APPLICATION])
 
 
 class DrainMachine(RuleBasedStateMachine):
