@@ -13,6 +13,7 @@ import pytest
 
 from callboard.cli.doctor.namespace_rules import check_hot_actors
 from callboard.cli.doctor.reports import DiagnosticReport
+from callboard.core.state.loans import RETURN_S
 from callboard.core.state.slot_records import HostNamespace, SlotMove, slot_of
 from callboard.core.state.versions import Policy
 from callboard.host import Actor, OutcomeUnknownError, OwnedKey, RuntimeLimits, method, owned
@@ -409,3 +410,22 @@ async def test_eventual_policy_has_no_moves() -> None:
             await move(cluster, "a", "host-2")
         with pytest.raises(StatusError, match="two hosts"):
             await configure(cluster, "keys")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("ending", ["returns", "is removed", "stays away"])
+async def test_balancer_waits_for_a_host_that_may_return(ending: str) -> None:
+    keys = Keys()
+    async with ActorTestCluster([keys.define("Partition", 12)], hosts=4, slot_bits=SLOT_BITS) as cluster:
+        await cluster.advance(45_000)
+        home, moves = dict(keys.running), list_moves(cluster)
+        await (cluster.stop if ending == "returns" else cluster.kill)("host-4")
+        await cluster.advance(240_000 if ending == "returns" else 45_000)
+        assert keys.list_overloaded(3)
+        assert list_moves(cluster) == moves
+        if ending == "returns":
+            await cluster.add_host("host-4")
+        elif ending == "is removed":
+            await cluster.operate("RemoveHost", admin_pb2.RemoveHostRequest(namespace=NAMESPACE, host="host-4"))
+        await cluster.advance(1000 * RETURN_S if ending == "stays away" else 10_000)
+        assert keys.running == home if ending == "returns" else not keys.list_overloaded(3)
