@@ -24,6 +24,7 @@ from callboard.testing.cluster import NAMESPACE
 from callboard.testing.simulated_cluster import ADMIN, REPLICA_PORT
 from callboard.testing.virtual_time import Processor, compute, current_process
 from callboard.transport import StatusError
+from harness.seeded_bugs import BUGS, inject_bug
 from spec.model.balancing import list_overloaded
 
 SLOT_BITS = 10
@@ -421,11 +422,18 @@ async def test_balancer_waits_for_a_host_that_may_return(ending: str) -> None:
         home, moves = dict(keys.running), list_moves(cluster)
         await (cluster.stop if ending == "returns" else cluster.kill)("host-4")
         await cluster.advance(240_000 if ending == "returns" else 45_000)
+        assert list_moves(cluster) == moves, "SlotsComeHome: slots were swapped while a host was away"
         assert keys.list_overloaded(3)
-        assert list_moves(cluster) == moves
         if ending == "returns":
             await cluster.add_host("host-4")
         elif ending == "is removed":
             await cluster.operate("RemoveHost", admin_pb2.RemoveHostRequest(namespace=NAMESPACE, host="host-4"))
         await cluster.advance(1000 * RETURN_S if ending == "stays away" else 10_000)
         assert keys.running == home if ending == "returns" else not keys.list_overloaded(3)
+
+
+@pytest.mark.slow
+@pytest.mark.catches("balancer_undoes_a_restart")
+async def test_balancing_during_a_restart_is_detected() -> None:
+    with inject_bug(BUGS["balancer_undoes_a_restart"]), pytest.raises(AssertionError, match="SlotsComeHome"):
+        await test_balancer_waits_for_a_host_that_may_return("returns")
