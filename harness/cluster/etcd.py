@@ -44,12 +44,13 @@ class EtcdCluster:
     tls: ClientTlsFiles | None = None
     """Enables mutual TLS for clients: members present `certificate` and require one signed by `ca`."""
     arguments: tuple[str, ...] = ()
+    program: str = ""
+    """The path of etcd. By default, it is the installed one."""
     members: list[EtcdMember] = field(init=False, factory=list)
     _lease: PortLease = field(init=False)
-    _program: str = field(init=False)
 
     def __attrs_post_init__(self) -> None:
-        etcd = self._program = find_program("etcd", suggest_package("etcd-server"))
+        etcd = self.program = self.program or find_program("etcd", suggest_package("etcd-server"))
         self.directory.mkdir(parents=True, exist_ok=True)
         self._lease = PortLease(2 * self.size)
         names = [f"etcd-{number}" for number in range(1, self.size + 1)]
@@ -122,7 +123,7 @@ class EtcdCluster:
         """Run etcd's gRPC proxy in front of all members, without TLS, and yield its address."""
         lease = PortLease(1)
         address = f"{HOST}:{lease.ports[0]}"
-        command = [self._program, "grpc-proxy", "start", f"--endpoints={','.join(self.endpoints)}"]
+        command = [self.program, "grpc-proxy", "start", f"--endpoints={','.join(self.endpoints)}"]
         command += [f"--listen-addr={address}", f"--advertise-client-url={address}"]
         proxy = Process("etcd-proxy", command, self.directory / "proxy.log")
         try:

@@ -181,7 +181,11 @@ class Process:
         self.wanted = False
         if self.alive:
             self.listener("killed" if number is signal.SIGKILL else "leaving")
-            os.kill(self.pid, number)
+            self.send_signal(number)
+
+    def send_signal(self, number: signal.Signals) -> None:
+        """Send a signal, without recording it. Raises ProcessError if the process is not running."""
+        os.kill(self.pid, number)
 
     def kill(self, number: signal.Signals = signal.SIGKILL) -> None:
         """Kill the process if it is running, and wait for it to exit."""
@@ -214,14 +218,14 @@ class Process:
 
     async def suspend(self) -> None:
         """Send SIGSTOP and wait until all threads have stopped. Raises ProcessError if not running."""
-        os.kill(self.pid, signal.SIGSTOP)
+        self.send_signal(signal.SIGSTOP)
         await wait_until(lambda: self.frozen, what=f"{self.name} is stopped")
         self.listener("stopped")
 
     def resume(self) -> None:
         """Send SIGCONT if the process is suspended."""
         if self.frozen:
-            os.kill(self.pid, signal.SIGCONT)
+            self.send_signal(signal.SIGCONT)
             self.listener("continued")
 
     def pop_unexpected_exits(self) -> list[UnexpectedExit]:
@@ -274,12 +278,15 @@ def kill_all(processes: Iterable[Process]) -> None:
 class PortLease:
     """Reserves free ports against other leases on this machine, with file locks held until `release` or exit."""
 
+    candidates = PORTS
+    """The ports from which all leases of this process choose."""
+
     def __init__(self, count: int) -> None:
         self._files: list[IO[bytes]] = []
         self.ports: list[int] = []
         directory = Path(tempfile.gettempdir()) / f"callboard-ports-{os.getuid()}"
         directory.mkdir(exist_ok=True)
-        for port in random.sample(PORTS, len(PORTS)):
+        for port in random.sample(self.candidates, len(self.candidates)):
             if len(self.ports) == count:
                 return
             if self._try_lock(directory / str(port)):
@@ -287,8 +294,9 @@ class PortLease:
                     self.ports.append(port)
                 else:
                     self._files.pop().close()
-        self.release()
-        raise ProcessError(f"cannot find {count} free ports from {PORTS.start} to {PORTS.stop - 1}")
+        if len(self.ports) < count:
+            self.release()
+            raise ProcessError(f"cannot find {count} free ports from {self.candidates[0]} to {self.candidates[-1]}")
 
     def _try_lock(self, path: Path) -> bool:
         file = path.open("wb")
@@ -352,6 +360,10 @@ class ServerProcess(Process):
         program: Sequence[str] = CALLBOARD,
     ) -> None:
         self.ports = ports
+        self.certificates: CertificateReloader | None = None
+        """An operator's certificate, for admin calls to a replica that has TLS."""
+        self.https: ssl.SSLContext | None = None
+        """The default of `http_get`, for such a replica."""
         self.data_dir = directory / "data"
         self.data_dir.mkdir(parents=True, exist_ok=True)
         command = [
@@ -369,7 +381,7 @@ class ServerProcess(Process):
 
     async def http_get(self, path: str, tls: ssl.SSLContext | None = None) -> tuple[int, str]:
         """GET a path on the health port, and return status and body. Raises aiohttp.ClientError or TimeoutError."""
-        timeout = aiohttp.ClientTimeout(total=HTTP_TIMEOUT_S)
+        timeout, tls = aiohttp.ClientTimeout(total=HTTP_TIMEOUT_S), tls or self.https
         url = f"{'https' if tls else 'http'}://{HOST}:{self.ports.healthz}{path}"
         async with aiohttp.ClientSession(timeout=timeout) as session, session.get(url, ssl=tls or True) as response:
             return response.status, await response.text()
@@ -420,7 +432,7 @@ class ServerProcess(Process):
 
     async def call_admin(self, method: str, request: bytes) -> bytes:
         """Call an admin method and return the encoded reply. Raises StatusError."""
-        async with open_channel(self.address) as channel:
+        async with open_channel(self.address, self.certificates) as channel:
             return await channel.unary(ADMIN + method, request, timeout_ms=ADMIN_TIMEOUT_MS)
 
 
