@@ -64,14 +64,14 @@ class SharedOutcomes(Outcomes):
         return outcomes
 
 
-def load_workload(reference: str) -> type[Workload]:
+def import_subclass[Base](reference: str, base: type[Base], base_name: str) -> type[Base]:
     """Import `DIRECTORY/MODULE[.py][:CLASS]`.
 
     Returns:
-        That class, or else the module's only workload.
+        That class, or else the module's only subclass of `base`.
 
     Raises:
-        SystemExit: There is no such workload, or it is invalid.
+        SystemExit: There is no such class.
     """
     directory, name = os.path.split(reference)
     name, _, wanted = name.partition(":")
@@ -83,12 +83,17 @@ def load_workload(reference: str) -> type[Workload]:
         module = import_module(name)
     except Exception as error:  # noqa: BLE001 - whatever the user's module raises
         sys.exit("\n".join(describe_error(error)))
-    classes = {key: each for key, each in vars(module).items() if isinstance(each, type) and issubclass(each, Workload)}
+    classes = {key: each for key, each in vars(module).items() if isinstance(each, type) and issubclass(each, base)}
     own = [key for key, each in classes.items() if each.__module__ == name]
     if wanted not in classes and (wanted or len(own) != 1):
         advice = f"name one, as in APP={name}:{own[0]}" if own else "define one"
-        sys.exit(f"{name} has these subclasses of callboard.testing.Workload: {', '.join(own) or 'none'}; {advice}")
-    workload = classes[wanted or own[0]]
+        sys.exit(f"{name} has these subclasses of {base_name}: {', '.join(own) or 'none'}; {advice}")
+    return classes[wanted or own[0]]
+
+
+def load_workload(reference: str) -> type[Workload]:
+    """Return the workload that `reference` names. Raises SystemExit if there is none, or if it is invalid."""
+    workload = import_subclass(reference, Workload, "callboard.testing.Workload")  # type: ignore[type-abstract]
     try:
         check_definition(workload)
         taken = build_actor_types(workload.actors).keys() & OWN_TYPES

@@ -136,7 +136,7 @@ def collect(cluster: FaultCluster, recorder: Recorder) -> None:
     for line in sorted(lines, key=lambda line: int(line["at_ns"])):
         if line.get("actor", ACTOR_TYPE).partition("/")[0] == ACTOR_TYPE:  # the store's log lacks other types
             recorder.note(str(line.pop("kind")), **line)
-    for process in (*cluster.replicas.values(), *cluster.hosts.values()):
+    for process in (*cluster.replicas.values(), *cluster.hosts.values(), *cluster.agents.values()):
         if process.started_ns:
             has_application = bool(cluster.schedule.application)
             for bad in find_bad_lines(process.log_path, cluster.schedule.policy, has_application=has_application):

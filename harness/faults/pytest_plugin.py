@@ -14,6 +14,8 @@ from typing import Any
 import pytest
 
 DIRECTORY = Path(".build/faults")
+PORTS_MIN = 100
+"""Enough for one run with three replicas. Each link has a port."""
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -28,6 +30,10 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     group.addoption("--fault-time", metavar="10m", help="total cluster time, after which no run starts")
     group.addoption("--fault-schedule", action="append", default=[], metavar="FILE", help="only these stored schedules")
     group.addoption("--fault-app", metavar="DIR/MODULE[:CLASS]", help="also run this callboard.testing.Workload")
+    group.addoption("--fault-service", metavar="COMMAND", help="break this sharded service, in place of the example")
+    group.addoption("--fault-service-dir", metavar="DIR", default=".", help="its working directory")
+    group.addoption("--fault-shards", metavar="N", type=int, help="its number of shards; default: 12")
+    group.addoption("--fault-ports", metavar="20000-31999", help="the ports that all processes listen on")
     group.addoption("--fault-dir", metavar="DIR", help=f"output directory; default: {DIRECTORY}/TIME")
 
 
@@ -38,14 +44,29 @@ def pytest_configure(config: pytest.Config) -> None:
         pytest.UsageError: An option would be ignored, or the directory has earlier runs, which would distort the
             campaign's summary and time budget.
     """
-    for name in ("seeds", "time", "schedule", "app"):
+    for name in ("seeds", "time", "schedule", "app", "service"):
         if getattr(config.option, f"fault_{name}") and not re.search(r"(?<!not )\blive\b", config.option.markexpr):
             raise pytest.UsageError(f"--fault-{name} needs -m live, also for the schedule of a control")
+    if config.option.fault_shards is not None and not config.option.fault_service:
+        raise pytest.UsageError("--fault-shards needs --fault-service")
+    if config.option.fault_ports:
+        _choose_ports(config.option.fault_ports)
     worker: dict[str, Any] | None = getattr(config, "workerinput", None)
     chosen = worker["fault_dir"] if worker else config.option.fault_dir or DIRECTORY / time.strftime("%Y%m%d-%H%M%S")
     config.option.fault_dir = str(config.rootpath / chosen)
     if not worker and any(Path(config.option.fault_dir).glob("*/**/schedule.json")):
         raise pytest.UsageError(f"--fault-dir {chosen} has earlier runs: remove them, or choose another directory")
+
+
+def _choose_ports(text: str) -> None:
+    from harness.cluster.processes import PortLease
+
+    found = re.fullmatch(r"(\d{1,5})-(\d{1,5})", text)
+    if not found or not 1024 <= int(found[1]) <= int(found[2]) - (PORTS_MIN - 1) or int(found[2]) > 65_535:
+        raise pytest.UsageError(
+            f"--fault-ports {text} must be {PORTS_MIN} or more ports from 1024 to 65535: FIRST-LAST"
+        )
+    PortLease.candidates = range(int(found[1]), int(found[2]) + 1)
 
 
 @pytest.hookimpl(optionalhook=True)

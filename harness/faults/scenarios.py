@@ -15,7 +15,8 @@ from attrs import evolve
 
 from callboard.core.state.slot_records import HandoffSettings
 from callboard.core.state.versions import Policy
-from harness.faults.schedules import ENGINES, FaultSpec, Schedule
+from harness.faults.schedules import ENGINES, SERVICE_LANE, FaultSpec, Schedule
+from harness.faults.service import scenarios as services
 from harness.faults.verdicts import HEADLINE
 from harness.faults.web_servers import SERVERS
 from harness.workloads.catalog import NAMES
@@ -40,21 +41,22 @@ REMOVED = Schedule(
     times=HandoffSettings(lease_ms=15_000, failure_timeout_ms=16_000),
 )
 """Needs a long lease: the usual short one expires before the host is removed, so no leader would have to wait."""
+LEADERS_AND_HOSTS = (
+    # The first and the last fault are long and alone, so that `failover` checks a failover of each sort.
+    on("replicas", "pause", "leader", 0.5, 15),
+    on("hosts", "pause", "h1", 17, 9),
+    on("replicas", "kill", "leader", 18, 3),
+    on("network", "partition", "leader", 26, 6, style="black_hole"),
+    on("hosts", "kill", "h2", 30, 3),
+    on("network", "partition", "h3", 40, 9, style="refuse"),
+)
 DEFAULT = Schedule(
-    "leaders-and-hosts-fail",
+    "leaders-and-hosts-fail",  # plain `make faults` runs this scenario
     20,
     49,
-    (
-        # Plain `make faults` runs this scenario. The first and the last fault are long and alone, so that
-        # `failover` checks a failover of each sort.
-        on("replicas", "pause", "leader", 0.5, 15),
-        on("hosts", "pause", "h1", 17, 9),
-        on("replicas", "kill", "leader", 18, 3),
-        on("network", "partition", "leader", 26, 6, style="black_hole"),
-        on("hosts", "kill", "h2", 30, 3),
-        on("network", "partition", "h3", 40, 9, style="refuse"),
-    ),
-    "Leaders and hosts are frozen, killed and cut off, alone and together",
+    (*LEADERS_AND_HOSTS, on(SERVICE_LANE, "kill", "a1", 17, 9), on(SERVICE_LANE, "pause", "s2", 30, 6)),
+    "Leaders, hosts, an agent and a sharded service are frozen, killed and cut off, alone and together",
+    service=evolve(services.PYTHON_COUNTER, agents=2),
     require=(*HEADLINE, "failover"),
     has_short_log=True,
     workloads=NAMES,
@@ -192,6 +194,7 @@ SCENARIOS = (
     ),
     REMOVED,
     DEFAULT,
+    *services.SCENARIOS,
     *(
         Schedule(
             f"duplicate-owners-under-{policy}",
@@ -377,13 +380,14 @@ def without_bug(control: Schedule) -> Schedule:
 
 
 CONTROLS = (
-    control("followers_list_no_members", ("membership_linearizable",), DEFAULT.duration_s, *DEFAULT.faults),
+    *services.CONTROLS,
+    control("followers_list_no_members", ("membership_linearizable",), DEFAULT.duration_s, *LEADERS_AND_HOSTS),
     control(
         "minority_acknowledges_removals", ("minority_unavailable",), 7, on("network", "partition", "leader", 0.5, 6)
     ),
-    control("only_newest_watch_is_updated", ("placement_converges",), DEFAULT.duration_s, *DEFAULT.faults),
+    control("only_newest_watch_is_updated", ("placement_converges",), DEFAULT.duration_s, *LEADERS_AND_HOSTS),
     evolve(control("hosts_miss_slot_moves", ("placement_converges",), 1), finding="a weight change"),
-    control("routers_keep_their_first_table", ("placement_converges",), DEFAULT.duration_s, *DEFAULT.faults),
+    control("routers_keep_their_first_table", ("placement_converges",), DEFAULT.duration_s, *LEADERS_AND_HOSTS),
     evolve(
         control(
             "rounds_are_restarted",

@@ -6,12 +6,15 @@ from difflib import get_close_matches
 import click
 
 from callboard.cli.host_flags import HOST_FLAGS
+from callboard.core.state.shards import SHARDS_MAX
 from callboard.core.state.versions import Policy
+from harness.checkers.history import History
 from harness.cluster.processes import DEADLINE_S
-from harness.faults.application import accepts_application, check_loads
+from harness.faults.application import PROGRAM, SERVICE_PROGRAM, accepts_application, check_loads
 from harness.faults.nemesis import NEMESES
-from harness.faults.schedules import ENGINES, STORES, FaultSpec, Schedule, Value, serve_flags
-from harness.faults.verdicts import list_checkers
+from harness.faults.schedules import ENGINES, SERVICE_LANE, STORES, FaultSpec, Schedule, Value, serve_flags
+from harness.faults.service.controls import MISTAKES
+from harness.faults.verdicts import judge_schedule, list_checkers
 from harness.faults.web_servers import SERVERS
 from harness.workloads.catalog import NAMES
 
@@ -20,6 +23,7 @@ def check(schedule: Schedule) -> None:
     """Raise ValueError, naming the field and its value, if the schedule is invalid."""
     where = schedule.name
     try:
+        _check_service(schedule)
         _check_cluster(schedule)
         _check_times(schedule)
         for fault in schedule.faults:
@@ -27,7 +31,7 @@ def check(schedule: Schedule) -> None:
             _check_fault(schedule, fault)
     except ValueError as error:
         raise ValueError(f"{where}: {error}") from None
-    if len(lanes := {fault.lane for fault in schedule.faults if NEMESES[fault.kind].hits == "links"}) > 1:
+    if len(lanes := {fault.lane for fault in schedule.faults if NEMESES[fault.kind].hits in {"links", "polls"}}) > 1:
         text = f"link faults need one lane, not {', '.join(sorted(lanes))}: ending one heals every link"
         raise ValueError(f"{schedule.name}: {text}")
 
@@ -35,6 +39,22 @@ def check(schedule: Schedule) -> None:
 def _check_choice(field: str, value: Value, allowed: Collection[Value], hint: str = "") -> None:
     if value not in allowed:
         raise ValueError(f"{field} {value!r} must be one of: {', '.join(map(str, allowed)) or '-'}{hint}")
+
+
+def _check_service(schedule: Schedule) -> None:
+    if service := schedule.service:
+        if not service.agents <= service.shards <= SHARDS_MAX:
+            raise ValueError(
+                f"shards {service.shards} must be from {service.agents}, one for each agent, to {SHARDS_MAX}"
+            )
+        if service.bug:
+            _check_choice("the service's bug", service.bug, MISTAKES)
+    elif not schedule.hosts:
+        raise ValueError("hosts is 0, which needs a service")
+    if not schedule.hosts and (schedule.policy, schedule.store) != (Policy.EXCLUSIVE, "sqlite"):
+        raise ValueError("policy and store do not apply to a schedule without hosts")
+    if schedule.has_tls and schedule.hosts:
+        raise ValueError("has_tls needs a schedule without hosts")
 
 
 def _check_cluster(schedule: Schedule) -> None:
@@ -58,10 +78,10 @@ def _check_cluster(schedule: Schedule) -> None:
     if schedule.application:
         if schedule.workloads or not accepts_application(schedule):
             raise ValueError("application needs policy exclusive and empty workloads, and excludes web_server and bug")
-        check_loads(schedule.application)
+        check_loads(schedule.application, PROGRAM if schedule.hosts else SERVICE_PROGRAM)
     for field in ("expect", "require"):
         for name in getattr(schedule, field):
-            _check_choice(field, name, list_checkers(schedule.policy, schedule.workloads))
+            _check_choice(field, name, [each.checker for each in judge_schedule(History(), schedule)])
     if schedule.finding and not schedule.expect:
         raise ValueError(f"finding {schedule.finding!r} needs a checker in expect")
 
@@ -97,7 +117,13 @@ def _check_fault(schedule: Schedule, fault: FaultSpec) -> None:
 def _check_target(schedule: Schedule, fault: FaultSpec) -> None:
     nemesis, hint = NEMESES[fault.kind], ""
     hits: str = nemesis.hits
-    if hits == "processes":
+    if fault.lane == SERVICE_LANE or hits in {"agents", "polls"}:
+        if fault.lane != SERVICE_LANE or not schedule.service:
+            raise ValueError(f"this fault needs a service, and the lane {SERVICE_LANE!r}")
+        hits = {"processes": "service processes", "hosts": "agents"}.get(hits, hits)
+        if fault.kind in {"clock_rate", "slots_swapped"}:
+            raise ValueError("this fault applies only to Python hosts")
+    elif hits == "processes":
         if (
             similar_lanes := get_close_matches(fault.lane.lower(), ("replicas", "etcd"), cutoff=0.75)
         ) and fault.lane not in similar_lanes:
@@ -107,8 +133,15 @@ def _check_target(schedule: Schedule, fault: FaultSpec) -> None:
     hosts, replicas = schedule.host_names, [f"replica-{number}" for number in range(1, schedule.replicas + 1)]
     some = ["one"] if nemesis.single else ["one", "majority", "all"]
     roles = ["leader", "follower"] if schedule.replicas > 1 else ["leader"]
+    services, agents = list(schedule.agent_names), list(schedule.agent_names.values())
     names, words = {
-        "links": ([*replicas, *hosts, "c1", "c2"], [*some, *roles, "host", *([] if nemesis.single else ["half"])]),
+        "service processes": ([*agents, *services, *replicas], ["leader"]),
+        "agents": (agents, []),
+        "polls": (services, []),
+        "links": (
+            [*replicas, *hosts, *agents, "c1", "c2"],
+            [*some, *roles, "host", *([] if nemesis.single else ["half"])],
+        ),
         "replicas": (replicas, [*some, *roles]),
         "etcd": ([name.replace("replica", "etcd") for name in replicas], some)
         if schedule.engine == "etcd"

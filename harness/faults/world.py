@@ -13,6 +13,7 @@ from harness.checkers.history import Recorder
 from harness.cluster.processes import Process, ProcessError, wait_until
 from harness.faults.cluster import FaultCluster
 from harness.faults.workload_host import LEAVE_TIMED_OUT
+from harness.workloads.probes import Prober
 
 LEADER_S = 8.0
 
@@ -30,6 +31,8 @@ class World:
     """The (kind, lane) of every fault that has hit a target so far."""
     healed_ns: int = 0
     """When the last fault began to heal."""
+    prober: Prober | None = None
+    """Probes the schedule's service, while that runs."""
 
     def __attrs_post_init__(self) -> None:
         for process in self.cluster.processes():

@@ -12,7 +12,7 @@ import pytest
 from harness.tools.docs import GUIDE, NAME, REPOSITORY, extract_blocks
 
 PAGE = GUIDE / "fault-injection.md"
-TUTORIAL = PAGE.read_text().partition("## Break your application")[2]
+TUTORIAL = PAGE.read_text().partition("## Break your application")[2].partition("## Break your service")[0]
 COMMANDS = dict(re.findall(r"^\$ (.*)\n((?:(?!\$ |```).*\n)*)", TUTORIAL, re.MULTILINE))
 
 

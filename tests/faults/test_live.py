@@ -9,14 +9,22 @@ from harness.faults.campaign import explain_failure, find, is_out_of_time, selec
 from harness.faults.runner import run
 from harness.faults.scenarios import CONTROLS, without_bug
 from harness.faults.schedules import Schedule
+from harness.faults.service.setup import add_service
+from harness.faults.validation import check
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     if "schedule" in metafunc.fixturenames:
         try:
-            schedules = select_schedules(metafunc.config.option)
-            if reference := metafunc.config.option.fault_app:
-                schedules = add_application(schedules, reference)
+            options = metafunc.config.option
+            schedules = select_schedules(options)
+            if command := options.fault_service:
+                directory = str(Path(options.fault_service_dir).absolute())
+                schedules = add_service(schedules, command, directory, options.fault_shards, options.fault_app)
+                for schedule in schedules:
+                    check(schedule)
+            elif options.fault_app:
+                schedules = add_application(schedules, options.fault_app)
         except ValueError as error:
             raise pytest.Collector.CollectError(str(error)) from None
         metafunc.parametrize("schedule", schedules, ids=lambda schedule: schedule.name)

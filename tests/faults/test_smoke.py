@@ -5,12 +5,14 @@ from pathlib import Path
 
 import psutil
 import pytest
+from attrs import evolve
 
 from harness.checkers.verdict import Verdict
 from harness.faults import links
 from harness.faults.runner import RunReport, run
 from harness.faults.scenarios import on
 from harness.faults.schedules import Schedule
+from harness.faults.service.scenarios import THREE_LANGUAGES, then
 from harness.faults.verdicts import HEADLINE
 
 FAULTS = (
@@ -47,4 +49,15 @@ async def test_run_stops_without_a_verdict_if_toxiproxy_fails(
     (problem,) = report.problems
     assert f"toxiproxy {failure}" in problem
     assert {result.verdict for result in report.results} == {Verdict.NOT_EXERCISED}
+    assert RunReport.from_directory(tmp_path) == report
+
+
+@pytest.mark.slow
+@pytest.mark.process
+async def test_counters_in_three_languages_serve_one_namespace_through_faults(tmp_path: Path) -> None:
+    """A short form of the scenario, with one replica. `make faults ONLY=three-languages` runs all of it."""
+    faults = (then("handoff", "a2", 0), then("polls", "s3", 3, mode="black_hole"), then("pause", "s1", 4.5))
+    report = await run(tmp_path, evolve(THREE_LANGUAGES, replicas=1, faults=faults, settle_s=300), lambda _: None)
+    assert report.problems == []
+    assert report.results[0].stats["slow_probes"]
     assert RunReport.from_directory(tmp_path) == report

@@ -1,6 +1,6 @@
 """Process faults: kill, pause, restart, clock drift, and removals and moves by an operator.
 
-A fault's lane selects replicas, hosts or etcd members.
+A fault's lane selects replicas, hosts or etcd members. The lane of services has agents, services and replicas.
 """
 
 import asyncio
@@ -15,12 +15,13 @@ from pathlib import Path
 from callboard.core.state.versions import Policy
 from callboard.protos.generated import admin_pb2
 from callboard.transport import StatusError
+from harness.cluster import agents
 from harness.cluster.hosts import HostProcess, store_locked
 from harness.cluster.processes import Process, ServerProcess, kill_all, wait_until
 from harness.cluster.programs import MissingProgramError, suggest_package
 from harness.faults.nemesis.registry import Course, Nemesis, NoEffectError, Number
 from harness.faults.samples import ACTOR_TYPE, SAMPLED_IDS
-from harness.faults.schedules import FaultSpec, Schedule
+from harness.faults.schedules import SERVICE_LANE, FaultSpec, Schedule
 from harness.faults.workload_host import NAMESPACE
 from harness.faults.world import LEADER_S, World, join_names
 
@@ -41,8 +42,11 @@ ALL_LANES = {"replicas": ("leader", *SOME), "hosts": SOME, "etcd": SOME}
 
 def find_processes(spec: FaultSpec, world: World) -> Mapping[str, Process]:
     """Return the process group that a fault's lane selects."""
-    groups: dict[str, Mapping[str, Process]] = {"replicas": world.cluster.replicas, "etcd": world.cluster.etcd}
-    return groups.get(spec.lane, world.cluster.hosts)
+    cluster = world.cluster
+    if spec.lane == SERVICE_LANE:
+        return {**cluster.replicas, **cluster.agents, **cluster.services}
+    groups: dict[str, Mapping[str, Process]] = {"replicas": cluster.replicas, "etcd": cluster.etcd}
+    return groups.get(spec.lane, cluster.hosts)
 
 
 def _reject_web_server(spec: FaultSpec, schedule: Schedule) -> str:
@@ -130,15 +134,17 @@ async def _suspend_hosts(hosts: list[HostProcess], world: World) -> int:
 
 @Nemesis(hits="hosts", generate={"hosts": ("one",)}, single=True, restarts=True, find_problem=_require_python_host)
 async def host_removed(spec: FaultSpec, world: World) -> Course:
-    """Remove a running host. Its slots move after its lease expires, and it rejoins as a new incarnation."""
-    running = [name for name, host in world.cluster.hosts.items() if host.alive]
+    """Remove a running host or agent. Its slots move after its lease expires, and it rejoins as a new incarnation."""
+    hosts: Mapping[str, Process] = world.cluster.agents if spec.lane == SERVICE_LANE else world.cluster.hosts
+    namespace = agents.NAMESPACE if spec.lane == SERVICE_LANE else NAMESPACE
+    running = [name for name, host in hosts.items() if host.alive]
     name = next((each for each in await world.pick(spec.target, running) if each in running), "")
-    request = admin_pb2.RemoveHostRequest(namespace=NAMESPACE, host=name).SerializeToString()
+    request = admin_pb2.RemoveHostRequest(namespace=namespace, host=name).SerializeToString()
     removed = set[int]()
 
     async def incarnations() -> tuple[ServerProcess, set[int]]:
         leader = await world.cluster.group.leader(deadline_s=LEADER_S)
-        return leader, {each.incarnation for each in await leader.members(NAMESPACE) if each.name == name}
+        return leader, {each.incarnation for each in await leader.members(namespace) if each.name == name}
 
     async def is_member() -> bool:
         with suppress(StatusError, TimeoutError):

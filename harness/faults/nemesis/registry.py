@@ -58,7 +58,8 @@ class Nemesis:
     """Declares a kind of fault. As a decorator, it registers an injector under the function's name.
 
     Attributes:
-        hits: What targets name. With "processes", the lane chooses among replicas, etcd members and hosts.
+        hits: What targets name. With "processes", the lane chooses among replicas, etcd members, hosts, and
+            services. "polls" are the links of services to their agents.
         parameters: The parameters by name.
         generate: By lane, the targets that generated schedules pick from. Empty: never generated.
         durations_s: The durations that generated schedules pick from; by default around a lease and an election.
@@ -68,7 +69,7 @@ class Nemesis:
         find_problem: Returns why the fault does not fit a schedule, or an empty string.
     """
 
-    hits: Literal["links", "processes", "replicas", "hosts", "workers"]
+    hits: Literal["links", "processes", "replicas", "hosts", "workers", "agents", "polls"]
     parameters: Mapping[str, Choice | Number] = Factory(dict)
     generate: Mapping[str, Sequence[str]] = Factory(dict)
     durations_s: Sequence[float] = (1.2, 2.5, 4.5, 8.0, 12.0)

@@ -10,6 +10,7 @@ from callboard.core.state.slot_records import HandoffSettings
 from harness.checkers import porcupine
 from harness.checkers.application import APPLICATION
 from harness.checkers.history import History
+from harness.checkers.shards import ACK
 from harness.faults.report.document import (
     Markup,
     render_badge,
@@ -24,12 +25,13 @@ from harness.faults.report.document import (
 )
 from harness.faults.report.owners import find_named_actors, render_excerpt, render_lanes
 from harness.faults.report.plots import plot_latencies
+from harness.faults.report.shards import render_first_overlap, render_shards
 from harness.faults.report.timeline import render_timeline
 from harness.faults.report.versions import plot_versions
 from harness.faults.report.view import View
 from harness.faults.samples import SAMPLED_IDS
 from harness.faults.schedules import SHORT, format_replay_command
-from harness.faults.verdicts import HEADLINE, MEANING
+from harness.faults.verdicts import HEADLINE, MEANING, SHARD_CHECKERS
 
 PAGE = "report.html"
 SHOWN_FILES = (".json", ".jsonl", ".log", ".txt")
@@ -45,15 +47,17 @@ def render_run(results: dict[str, Any], history: History, directory: Path) -> st
     found = [each for each in found if each["checker"] != APPLICATION]  # it has a section of its own
     explained = find_named_actors(line for result in found for line in result["explanation"])
     remarks = render_list(iter_remarks(results))
+    title, headline = ("Membership and placement", HEADLINE) if schedule["hosts"] else ("The service", SHARD_CHECKERS)
     parts = [
         ("application", "Your application", _render_application(results)),
-        ("guarantees", "Membership and placement", _render_verdicts(results, HEADLINE) + remarks),
+        ("guarantees", title, _render_verdicts(results, headline) + remarks),
         ("findings", "Findings", _render_findings(view, results, found) + _link_porcupine(directory)),
         ("timeline", "Timeline", render_timeline(view)),
+        ("shards", "Owners of shards", render_shards(view)),
         ("versions", "Table versions", plot_versions(view)),
-        ("latency", "Latency", plot_latencies(view)),
+        ("latency", "Latency", plot_latencies(view) if schedule["hosts"] else ""),
         ("owners", "Owners", render_lanes(view, explained)),
-        ("verdicts", "Other verdicts", _render_verdicts(results, MEANING.keys() - {*HEADLINE, APPLICATION})),
+        ("verdicts", "Other verdicts", _render_verdicts(results, MEANING.keys() - {*headline, APPLICATION})),
         ("faults", "Faults", _render_faults(view)),
         ("files", "Files and commands", _render_files(directory)),
     ]
@@ -65,6 +69,8 @@ def render_run(results: dict[str, Any], history: History, directory: Path) -> st
 _ABOUT = {
     "timeline": "Fault bars run from the start of the injection to the end of the heal. Pale, dashed bars have no "
     "proven effect. Grey areas are fault-free phases. Hover to compare one instant across all charts.",
+    "shards": "Each shard has a row for each process of the service, with a bar while that process acknowledged the "
+    "shard's probes. A gap in all rows is an outage. Hover over a bar to see its fence.",
     "versions": "The table that each process holds, with the faults as bands. After the heal, every row must reach the "
     "same version.",
     "latency": "Each dot is an operation at the time of its call. Unknown outcomes appear at the top.",
@@ -83,6 +89,12 @@ def describe_cluster(schedule: dict[str, Any]) -> str:
 
 def list_settings(schedule: dict[str, Any]) -> dict[str, Any]:
     """Return the fields that identify the cluster of a run. Sidecars have no store."""
+    if not schedule["hosts"]:
+        service = {name: schedule["service"][name] for name in ("agents", "shards", "bug")}
+        shown = {name: schedule[name] for name in ("engine", "replicas", "seed")} | service
+        return {name: value for name, value in shown.items() if value != ""} | {
+            "TLS": "on" if schedule["has_tls"] else "off"
+        }
     names = (
         "policy",
         *(() if schedule["policy"] == "barrier" else ("store",)),
@@ -112,9 +124,11 @@ def iter_remarks(results: dict[str, Any]) -> Iterator[str]:
         yield f"Expected failure{'' if results['expected_failure'] else ' that did NOT occur'}: {known}."
     ids, seconds = stats["sampled ids with two owners"], stats["seconds with two owners"]
     allowed = "" if schedule["policy"] == "exclusive" else f" Policy {schedule['policy']} allows this."
-    yield f"Sampled actor ids with two owners: {ids} of {len(SAMPLED_IDS)}" + (
-        f", for {seconds} s.{allowed}" if ids else "."
-    )
+    if schedule["hosts"]:
+        duration = f", for {seconds} s.{allowed}" if ids else "."
+        yield f"Sampled actor ids with two owners: {ids} of {len(SAMPLED_IDS)}{duration}"
+    elif stats["faults"].get("handoff") and not results["results"][0]["stats"].get("slow_probes"):
+        yield "The service ignores `hold_ms`, so this run has not checked that a release waits for running requests."
     if times := [f"{name} {each:.1f} s" for name, times_s in results["recovery_s"].items() for each in times_s]:
         yield f"Recovery times: {', '.join(times)}."
     if schedule["policy"] == "barrier":
@@ -124,7 +138,7 @@ def iter_remarks(results: dict[str, Any]) -> Iterator[str]:
     for each in results["results"]:
         if each["checker"] == porcupine.CHECKER and each["verdict"] != "valid":
             yield f"Porcupine: {'; '.join(each['explanation'])}."
-    if stalls := stats["harness stalls"]:
+    if schedule["hosts"] and (stalls := stats["harness stalls"]):
         yield f"Harness stalls: {stalls}. Each extends the failover bounds."
 
 
@@ -147,15 +161,25 @@ def _render_head(results: dict[str, Any], history: History) -> str:
     effective, failed = (sum(bool(getattr(each, of)) for each in history.faults) for of in ("effect", "problem"))
     idle = len(history.faults) - effective - failed
     missed = f", {idle} found no target" if idle else ""
+    if schedule["hosts"]:
+        load = [
+            (f"{len(history.operations):,}", "operations"),
+            (f"{longest_wait_s(history):.1f} s", "longest caller wait"),
+        ]
+        counted: tuple[str, ...] = ("actor moves", "new leader epochs", "stale accesses rejected")
+    else:
+        load = [(f"{sum(1 for _ in history.iter_notes(ACK)):,}", "acknowledged probes")]
+        counted = ("shard moves", "new leader epochs")
     entries = [
         (f"{stats['live_s']:.0f} s", "live cluster"),
-        (f"{len(history.operations):,}", "operations"),
-        (f"{longest_wait_s(history):.1f} s", "longest caller wait"),
+        *load,
         (f"{effective} of {effective + failed}", f"faults with a proven effect{missed}"),
-        *((str(stats[name]), name) for name in ("actor moves", "new leader epochs", "stale accesses rejected")),
+        *((str(stats[name]), name) for name in counted),
     ]
     about = f"<p>{render_prose(schedule['about'])}</p>" if schedule["about"] else ""
-    cluster = describe_cluster(schedule)
+    cluster = escape(describe_cluster(schedule))
+    if service := schedule["service"]:
+        cluster += f"; service {', '.join(f'<code>{escape(each)}</code>' for each in service['commands'])}"
     return f'<h1>{verdict}{schedule["name"]}</h1>{about}<p class="soft">{cluster}</p>{render_cards(entries)}'
 
 
@@ -169,7 +193,8 @@ def _render_findings(view: View, results: dict[str, Any], found: list[dict[str, 
         parts.append(render_preformatted(problems))
     for result in found:
         title = f"<h3>{render_badge(result['verdict'])} {result['checker']}</h3>"
-        parts.append(title + render_preformatted(result["explanation"]) + render_excerpt(view, result))
+        detail = render_first_overlap(view) if result["checker"] == "shard_owner" else render_excerpt(view, result)
+        parts.append(title + render_preformatted(result["explanation"]) + detail)
     return "".join(parts)
 
 

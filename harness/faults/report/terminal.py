@@ -10,12 +10,13 @@ from typing import Any
 from harness.checkers.activations import TURN
 from harness.checkers.application import APPLICATION
 from harness.checkers.history import History, Outcome, load
+from harness.checkers.shards import list_acks
 from harness.checkers.verdict import Verdict
 from harness.faults.report.charts import choose_step
 from harness.faults.report.run import PAGE, describe_blame, describe_evidence, iter_remarks, longest_wait_s
 from harness.faults.report.timeline import collect_states
 from harness.faults.report.view import View
-from harness.faults.verdicts import HEADLINE, MEANING
+from harness.faults.verdicts import HEADLINE, MEANING, SHARD_CHECKERS
 
 WIDTH, NAME = 80, 20
 CELLS = WIDTH - NAME - 1
@@ -37,7 +38,7 @@ def describe_run(run: Path) -> Iterator[str]:
         proof = fault.effect or (f"NO PROOF: {fault.problem}" if fault.problem else "it found no target")
         text = f"{view.to_seconds(fault.begun_ns):4.0f} s  {fault.kind} {fault.target}: {proof}"
         yield from wrap(text, WIDTH, subsequent_indent=" " * 8)
-    if results["schedule"]["policy"] != "barrier":
+    if results["schedule"]["hosts"] and results["schedule"]["policy"] != "barrier":
         yield from _describe_calls(results, history)
     yield from ("", "Other verdicts:")
     for each in results["results"][len(HEADLINE) :]:
@@ -47,6 +48,10 @@ def describe_run(run: Path) -> Iterator[str]:
     for remark in iter_remarks(results):
         yield from wrap(remark, WIDTH)
     for each in results["results"]:
+        if each["checker"] in SHARD_CHECKERS and each["verdict"] == Verdict.INVALID:
+            yield from ("", "The service:", *_describe_verdict(each))
+            for line in each["explanation"]:
+                yield from wrap(line, WIDTH, initial_indent=INDENT, subsequent_indent=INDENT + "  ")
         if each["checker"] == APPLICATION:  # last, where its user looks first
             yield from ("", "Your application:", *_describe_verdict(each))
             finding = each["explanation"] if each["verdict"] == Verdict.INVALID else ()
@@ -102,9 +107,13 @@ def draw_timeline(view: View) -> Iterator[str]:
     turns = Counter(
         (note.fields["host"], cell(view.to_seconds(note.fields["begun_ns"]))) for note in view.history.iter_notes(TURN)
     )
-    most = max(turns.values(), default=1)
-    for host in view.hosts():
-        yield f"{host:>{NAME}} {''.join(HEIGHTS[-(-8 * turns[host, at] // most)] for at in range(CELLS))}".rstrip()
+    probes = Counter((each.service, cell(view.to_seconds(each.received_ns))) for each in list_acks(view.history))
+    for names, counts in ((view.hosts(), turns), (sorted({service for service, _ in probes}), probes)):
+        most = max(counts.values(), default=1)
+        for name in names:
+            yield f"{name:>{NAME}} {''.join(HEIGHTS[-(-8 * counts[name, at] // most)] for at in range(CELLS))}".rstrip()
     yield f"{'':{NAME}} replicas (asked directly): ─ responds, █ believes it leads"
     if turns:
         yield f"{'':{NAME}} hosts: calls served"
+    if probes:
+        yield f"{'':{NAME}} services: probes acknowledged"

@@ -23,7 +23,8 @@ def render_timeline(view: View) -> str:
         look += "" if fault.effect else ' fill-opacity="0.25" stroke-dasharray="3 2"'
         first_s, last_s = view.to_seconds(fault.begun_ns), view.to_seconds(fault.ended_ns)
         chart.draw_styled_bar((first_s, last_s), y + 3, ROW - 7, look, title)
-        chart.draw_bar_label((first_s, last_s), y + 14, fault.target)
+        mode = str(fault.parameters.get("mode", "")).replace("_", " ")
+        chart.draw_bar_label((first_s, last_s), y + 14, f"{fault.target}: {mode}" if mode else fault.target)
         chart.draw_name(y + 14, fault.kind.replace("_", " ")[:22])
         y += ROW
     for replica, spans in replicas.items():
@@ -32,7 +33,7 @@ def render_timeline(view: View) -> str:
     colours = [
         ("var(--network)", "network fault"),
         ("var(--replicas)", "replica or etcd fault"),
-        ("var(--hosts)", "host fault"),
+        ("var(--hosts)", "host, agent or service fault"),
         ("var(--ok)", "leading (number: epoch)"),
         ("var(--line)", "responding"),
     ]

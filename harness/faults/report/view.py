@@ -77,9 +77,9 @@ class View:
 
 def pick_colour(fault: RecordedFault) -> str:
     """Return the color for a fault's type of target."""
-    if fault.kind in NEMESES and NEMESES[fault.kind].hits == "links":
+    if fault.kind in NEMESES and NEMESES[fault.kind].hits in {"links", "polls"}:
         return "var(--network)"
-    return "var(--hosts)" if fault.target.startswith("h") else "var(--replicas)"
+    return "var(--hosts)" if fault.target.startswith(("h", "a", "s")) else "var(--replicas)"
 
 
 def render_legend(entries: Iterable[tuple[str, str]]) -> str:

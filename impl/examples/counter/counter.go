@@ -73,7 +73,7 @@ func serveAdd(w http.ResponseWriter, r *http.Request) {
 		if count, err := add(grant, key); err != nil {
 			http.Error(w, "the outcome is unknown: "+err.Error(), http.StatusServiceUnavailable)
 		} else {
-			json.NewEncoder(w).Encode(map[string]any{"shard": shard, "fence": grant.Fence, "count": count})
+			json.NewEncoder(w).Encode(map[string]any{"count": count, "fence": grant.Fence, "pid": os.Getpid(), "shard": shard})
 		}
 	} else if owner := ownerOf(shard); owner != "" && owner != r.Host {
 		http.Redirect(w, r, "http://"+owner+r.URL.Path, http.StatusTemporaryRedirect)

@@ -31,7 +31,9 @@ async function write(grant, key, count) {
 async function serveAdd(key, host) {
   const shard = crc32(key) % SHARDS;
   try {
-    const reply = await lease.use(shard, async (grant) => ({ shard, fence: grant.fence, count: await add(grant, key) }));
+    const reply = await lease.use(shard, async (grant) => {
+      return { count: await add(grant, key), fence: grant.fence, pid: process.pid, shard };
+    });
     if (reply) return [200, JSON.stringify(reply)];
   } catch (error) {
     return [503, `the outcome is unknown: ${error.message}`];

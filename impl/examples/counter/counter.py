@@ -57,7 +57,8 @@ class Handler(BaseHTTPRequestHandler):
                     count = add(grant, found[1])
                 except (OSError, HTTPException) as error:
                     return self.reply(503, f"the outcome is unknown: {error}")
-                return self.reply(200, json.dumps({"shard": shard, "fence": grant.fence, "count": count}))
+                reply = {"count": count, "fence": grant.fence, "pid": os.getpid(), "shard": shard}
+                return self.reply(200, json.dumps(reply))
         if (owner := owners.addresses.get(shard)) and owner != self.headers["Host"]:
             return self.reply(307, "", location=f"http://{owner}{self.path}")
         return self.reply(421, "the shard is moving: try again")

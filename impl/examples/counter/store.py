@@ -22,14 +22,14 @@ WRITE = """
 def create_server(path: str) -> ThreadingHTTPServer:
     """Open the database at `path`, and return a server for it that listens on $STORE_ADDRESS."""
     database, lock = sqlite3.connect(path, autocommit=True, check_same_thread=False), threading.Lock()
-    database.execute("CREATE TABLE IF NOT EXISTS counts (key TEXT PRIMARY KEY, fence TEXT, count INTEGER)")
+    database.execute("CREATE TABLE IF NOT EXISTS counts (key TEXT PRIMARY KEY, fence INTEGER, count INTEGER)")
 
     class Handler(BaseHTTPRequestHandler):
         def do_PUT(self) -> None:
             status, text = 404, "not found"
-            if found := re.fullmatch(r"/([\w-]+)\?fence=(\d{1,20})&count=(\d{1,18})", self.path):
-                # Fences have 64 bits without a sign, which SQLite's integers lack. Padded text sorts like numbers.
-                row = {"key": found[1], "fence": found[2].zfill(20), "count": int(found[3])}
+            found = re.fullmatch(r"/([\w-]+)\?fence=(\d{1,19})&count=(\d{1,18})", self.path)
+            if found and int(found[2]) < 2**63:  # as every fence is
+                row = {"key": found[1], "fence": int(found[2]), "count": int(found[3])}
                 with lock:
                     counts = database.execute(WRITE, row).fetchall()
                 status, text = (200, str(counts[0][0])) if counts else (409, "the fence is stale")

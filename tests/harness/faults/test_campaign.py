@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from callboard.core.state.versions import Policy
+from harness.cluster.processes import PortLease
 from harness.faults import pytest_plugin
 from harness.faults.__main__ import main
 from harness.faults.campaign import describe_campaign, explain_failure, is_out_of_time, parse_seeds, select_schedules
@@ -78,17 +79,28 @@ def test_seeded_bug_counts_as_caught_if_the_last_run_finds_it(tmp_path: Path) ->
 
 def make_config(directory: Path, **options: str) -> Any:
     usual: dict[str, Any] = {"fault_dir": ".", "fault_seeds": "", "fault_time": None, "fault_schedule": []}
-    usual["fault_app"] = None
+    usual |= dict.fromkeys(("fault_app", "fault_service", "fault_shards", "fault_ports"))
     return SimpleNamespace(rootpath=directory, option=SimpleNamespace(**usual | options))
 
 
-@pytest.mark.parametrize("name", ["seeds", "time", "schedule", "app"])
+@pytest.mark.parametrize("name", ["seeds", "time", "schedule", "app", "service"])
 def test_fault_options_require_live_marker(tmp_path: Path, name: str, pytestconfig: pytest.Config) -> None:
     usual = pytestconfig.getini("addopts")
     pytest_plugin.pytest_configure(make_config(tmp_path, markexpr="live", **{f"fault_{name}": "1"}))
     for markexpr in ("control", usual[usual.index("-m") + 1]):
         with pytest.raises(pytest.UsageError, match=f"--fault-{name} needs -m live"):
             pytest_plugin.pytest_configure(make_config(tmp_path, markexpr=markexpr, **{f"fault_{name}": "1"}))
+
+
+def test_the_range_of_ports_is_checked_and_used(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(PortLease, "candidates", PortLease.candidates)
+    for ports in ("24000", "24000-24098", "80-8080", "65000-65536"):
+        with pytest.raises(pytest.UsageError, match="must be 100 or more ports"):
+            pytest_plugin.pytest_configure(make_config(tmp_path, markexpr="live", fault_ports=ports))
+    pytest_plugin.pytest_configure(make_config(tmp_path, markexpr="live", fault_ports="24000-24099"))
+    lease = PortLease(20)
+    lease.release()
+    assert set(lease.ports) <= set(range(24_000, 24_100))
 
 
 @pytest.mark.parametrize("earlier", ["earlier", "controls/stale/run-1"])

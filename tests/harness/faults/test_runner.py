@@ -280,7 +280,7 @@ def test_incomplete_history_is_reported() -> None:
 
 async def test_a_run_fails_if_an_observer_dies(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = AsyncMock()
-    parts = {"hosts": {}, "replicas": {}, "postgres": None, "workload": None}
+    parts = {"hosts": {}, "agents": {}, "replicas": {}, "postgres": None, "workload": None}
     cluster.__aenter__.return_value = Mock(processes=list, directory=tmp_path, **parts)
     monkeypatch.setattr("harness.faults.runner.FaultCluster", lambda *_: cluster)
     monkeypatch.setattr("harness.faults.runner.Callers", lambda *_: AsyncMock())

@@ -1,0 +1,60 @@
+"""The mistakes that authors of a lease client make, as edits of the Python example. The suite must find each one."""
+
+import shutil
+from pathlib import Path
+
+from attrs import frozen
+
+from harness.checkers import shards
+from harness.cluster.agents import COUNTER
+
+
+@frozen
+class Mistake:
+    """Replaces `find` in lease.py. The finding of `checker` must then contain `finding`."""
+
+    find: str
+    replace: str
+    checker: str
+    finding: str
+
+
+MISTAKES = {
+    "service_ignores_the_deadline": Mistake(
+        "return time.monotonic() < self.until[0] and time.time() < self.until[1]",
+        "return True",
+        "shard_owner",
+        shards.DEADLINE_RULE,
+    ),
+    "service_counts_from_the_reply": Mistake(
+        "(sent[0] + valid_s, sent[1] + valid_s)",
+        "(time.monotonic() + valid_s, time.time() + valid_s)",
+        "shard_owner",
+        shards.SENDING_RULE,
+    ),
+    "service_keeps_omitted_shards": Mistake(
+        "self._serving = set(fences)", "self._serving |= set(fences)", "shard_owner", shards.OMITTED_RULE
+    ),
+    "service_releases_during_a_request": Mistake(
+        "holding = self._serving | self._running.keys()", "holding = self._serving", "shard_owner", shards.HOLDING_RULE
+    ),
+    "service_keeps_its_first_fence": Mistake(
+        " or self._grants[shard].fence != fence", "", "shard_fences", "answer with the fence of the last reply"
+    ),
+    "service_gives_up_after_an_error": Mistake(
+        "if reply is None:",
+        "if reply is None and token:\n                threading.Event().wait()\n            if reply is None:",
+        "shards_served",
+        "had healed",
+    ),
+}
+
+
+def write_broken_counter(name: str, directory: Path) -> Path:
+    """Copy the Python example into a new `directory`, with this mistake, and return the directory."""
+    mistake, source = MISTAKES[name], (COUNTER / "lease.py").read_text()
+    assert source.count(mistake.find) == 1, f"{name} no longer fits lease.py"
+    directory.mkdir()
+    shutil.copy(COUNTER / "counter.py", directory)
+    (directory / "lease.py").write_text(source.replace(mistake.find, mistake.replace))
+    return directory

@@ -1,0 +1,100 @@
+"""Tests how the fault suite takes a user's service. tests/faults/test_smoke.py runs one."""
+
+import os
+import sys
+from pathlib import Path
+from random import Random
+
+import pytest
+from attrs import evolve
+
+from harness.checkers.history import Recorder
+from harness.checkers.shards import check_served
+from harness.cluster.agents import ServiceProcess
+from harness.cluster.processes import HOST, PortLease, Process, wait_until
+from harness.faults.scenarios import SCENARIOS, on
+from harness.faults.schedules import Schedule
+from harness.faults.service.controls import MISTAKES, write_broken_counter
+from harness.faults.service.scenarios import DEFAULT, then
+from harness.faults.service.setup import add_service
+from harness.faults.validation import check
+from harness.workloads.probes import Prober, UnservedError
+
+
+def test_a_service_replaces_the_example_and_its_workload(tmp_path: Path) -> None:
+    (tmp_path / "kv").touch(0o755)
+    schedules = add_service(SCENARIOS, "MODE=fast ./kv 'a b'", str(tmp_path), 64, None)
+    assert DEFAULT.name in [each.name for each in schedules]
+    for each in schedules:
+        assert each.service
+        assert (each.hosts, each.application, each.service.shards) == (0, "", 64)
+        assert each.service.commands == ("MODE=fast ./kv 'a b'",)
+
+
+@pytest.mark.parametrize(
+    ("command", "complaint"),
+    [("./kv", "'./kv' is not an executable file"), ("A=1", "cannot run"), ("sh 'a", "No closing quotation")],
+)
+def test_a_command_that_cannot_run_is_an_error_and_not_a_skipped_run(
+    command: str, complaint: str, tmp_path: Path
+) -> None:
+    with pytest.raises(ValueError, match=complaint):
+        add_service(SCENARIOS, command, str(tmp_path), None, None)
+
+
+@pytest.mark.parametrize(
+    ("schedule", "complaint"),
+    [
+        (evolve(DEFAULT, service=None), "hosts is 0, which needs a service"),
+        (evolve(DEFAULT, hosts=1, has_tls=True), "has_tls needs a schedule without hosts"),
+        (add_service([DEFAULT], "true", "/", 2, None)[0], "shards 2 must be from 3"),
+        (evolve(DEFAULT, faults=(then("polls", "a1", 1),)), "target 'a1' must be one of: s1, s2, s3"),
+        (evolve(DEFAULT, faults=(then("kill", "s4", 1),)), "target 's4' must be one of: a1, "),
+        (evolve(DEFAULT, faults=(on("hosts", "handoff", "a1", 0, 1),)), "needs a service, and the lane 'services'"),
+        (evolve(DEFAULT, faults=(then("polls", "s1", 1), on("x", "partition", "a1", 0, 1))), "need one lane"),
+    ],
+)
+def test_an_invalid_schedule_of_a_service_is_rejected(schedule: Schedule, complaint: str) -> None:
+    with pytest.raises(ValueError, match=complaint):
+        check(schedule)
+
+
+@pytest.mark.parametrize("name", MISTAKES)
+def test_each_mistake_fits_the_example(name: str, tmp_path: Path) -> None:
+    source = (write_broken_counter(name, tmp_path / "broken") / "lease.py").read_text()
+    assert compile(source, name, "exec")
+
+
+@pytest.mark.slow
+@pytest.mark.process
+async def test_signals_reach_the_children_of_a_service(tmp_path: Path) -> None:
+    service = ServiceProcess("s1", ["/bin/sh", "-c", "sleep 600 & echo $!; wait"], tmp_path / "log", dict(os.environ))
+    service.start()
+    try:
+        await wait_until(lambda: service.log_path.read_text().endswith("\n"), what="the child's id")
+        status = Path(f"/proc/{int(service.log_path.read_text())}/stat")
+        await service.suspend()
+        await wait_until(lambda: ") T " in status.read_text(), what="the child is frozen")
+    finally:
+        service.kill()
+
+
+@pytest.mark.slow
+@pytest.mark.process
+async def test_a_service_that_answers_without_a_fence_is_told_so(tmp_path: Path) -> None:
+    lease, recorder = PortLease(1), Recorder()
+    (tmp_path / "probe").mkdir()
+    (tmp_path / "probe" / "0").write_text("yes")
+    command = [sys.executable, "-m", "http.server", "-b", HOST, "-d", str(tmp_path), str(lease.ports[0])]
+    service = Process("s1", command, tmp_path / "log")
+    prober = Prober({service: f"{HOST}:{lease.ports[0]}"}, 1, recorder, Random(1))
+    service.start()
+    try:
+        async with prober.keep_probing():
+            await wait_until(lambda: service.log_path.read_text().count("GET /probe/0") > 1, what="two probes")
+            with pytest.raises(UnservedError):
+                await prober.wait_served(0.1)
+    finally:
+        service.kill()
+        lease.release()
+    assert "200 'yes', which is not a fence" in check_served(recorder.history()).explanation[0]
