@@ -2,7 +2,8 @@
 
 Runs three durable replicas and several hosts with SQLite state as real processes, for about a minute. A deploy first
 replaces all hosts during long turns. Then one host joins, one leaves, one is killed, and one is frozen past its lease
-and resumed. Finally the leader is killed, followed by a host that `callboard run` supervises.
+and resumed. Then the leader is killed, followed by a host that `callboard run` supervises. Finally, one process of a
+sharded service is killed, which holds its shards through `callboard agent`.
 
 Exits with 0 only if every guarantee held.
 """
@@ -24,6 +25,7 @@ from harness.cluster.hosts import demo_host, store_locked
 from harness.cluster.processes import Cluster, PortLease, kill_all, wait_until
 from harness.demo.host import NAMESPACE, Export
 from harness.demo.load import CALL_TIMEOUT_MS, FLAGS, HOSTS, SLOT_BITS, STEADY_S, LoadTest, main, verify
+from harness.demo.shards import Crash, open_counters
 
 OLD = ("old-1", "old-2", "old-3")
 NEW = HOSTS
@@ -62,6 +64,10 @@ class Tour(LoadTest):
             if await self.hosts[old].wait_exit() != 0:
                 self.failures.append(f"{old} did not leave gracefully: {self.hosts[old].log_tail()}")
         self.failures += [f"a long turn failed: {each}" for each in self.long_turns if each]
+
+    def summarize(self) -> dict[str, int]:
+        """Return further totals for the report."""
+        return {}
 
     async def _export(self, actor_id: str, turn_s: float) -> str:
         """Run one long turn and return its error, or an empty string on success."""
@@ -107,6 +113,27 @@ class FullTour(Tour):
     """Adds a deploy and a supervised host, whose traces the ExclusiveHandoff specification does not cover."""
 
     first = OLD
+    crash: Crash | None = field(default=None, kw_only=True)
+
+    async def run(self) -> None:
+        """Run the hosts' events under load, and then the crash of a sharded service."""
+        async with open_counters(self.directory, ",".join(self.cluster.addresses)) as counters:
+            counters.start()
+            await super().run()
+            self.console.print("finally: one of 3 processes of a sharded service is killed (SIGKILL)")
+            self.crash = await counters.kill_one()
+        if self.crash.overlaps:
+            self.failures.append(f"{self.crash.overlaps} shards had two owners")
+
+    def summarize(self) -> dict[str, int]:
+        """Return the results of the sharded service."""
+        assert self.crash
+        return {
+            "shards moved from the killed service": self.crash.moved,
+            "longest pause of those shards (ms)": self.crash.pause_ms,
+            "shards with two owners": self.crash.overlaps,
+            "probes checked for overlap": self.crash.probes,
+        }
 
     async def _run_events(self) -> None:
         await self.deploy(EXPORT_S)
@@ -151,7 +178,7 @@ async def run_tour(directory: Path, console: Console, kind: type[Tour] = FullTou
     """
     async with open_tour(directory, console, kind) as tour:
         await tour.run()
-        return tour, await verify(tour)
+        return tour, await verify(tour) | tour.summarize()
 
 
 if __name__ == "__main__":
