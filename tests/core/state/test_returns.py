@@ -198,6 +198,14 @@ def test_record_names_the_cause_of_each_move() -> None:
     assert hosts.list_causes() == {("c", OwnerCause.REMOVED, "")}
 
 
+def test_imported_table_may_name_an_unknown_owner() -> None:
+    hosts = Hosts()
+    members = {name: member for name, member in hosts.namespace.members.items() if name != "a"}
+    hosts.state = evolve(hosts.state, host_namespaces={"n": evolve(hosts.namespace, members=members)})
+    hosts.join("e")
+    assert hosts.list_causes() == {("", OwnerCause.UNOWNED, "")}
+
+
 def test_every_cause_of_a_departure_or_swap_can_be_recorded() -> None:
     assert {*Cause, *MoveCause} <= {*OwnerCause}
 

@@ -13,7 +13,6 @@ from attrs import evolve
 from callboard.core.state.commands import CommitHostBatch, SwapSlots, TakeStore, encoded_bytes
 from callboard.core.state.slot_assignment import empty_table
 from callboard.core.state.slot_records import (
-    NOBODY,
     Cause,
     HostMark,
     HostNamespace,
@@ -111,7 +110,7 @@ class _Explainer:
         )
 
     def _explain(self, owner: int) -> _Explanation:
-        if owner == NOBODY:
+        if owner not in self._names:  # nobody, or in an imported state any number
             return "", OwnerCause.UNOWNED, ""
         name, after = self._names[owner], self._after
         member = after.members.get(name)
