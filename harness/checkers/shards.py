@@ -21,9 +21,12 @@ SERVED = "served"
 SHOWN_MAX = 4
 EXPIRED_BEFORE_HEAL_MS = 800
 """If a former owner stopped this long before its polls worked again, then it has a deadline, which is too late."""
-DEADLINE_RULE = "serve only until the deadline, and check the clock in every request"
+RIVAL_WITHIN_MS = 1500
+"""If no higher fence is acknowledged this soon after a stale one, then the shard has returned to its former owner."""
+DEADLINE_RULE = "check the deadline in every request, and never extend it after an error"
 SENDING_RULE = "count valid_ms from before the poll was sent, not from its reply"
 OMITTED_RULE = "serve exactly the shards of the last reply, and drop those that it omits"
+FENCE_RULE = "use the fence of the last reply unchanged, and reload a shard whose fence is new"
 HOLDING_RULE = "list a shard in `holding` until its last request has finished"
 
 
@@ -145,7 +148,10 @@ def _guess_rule(overlap: Overlap, history: History) -> str:
             has_expired = (fault.ended_ns - overlap.stale[-1].received_ns) // MS > EXPIRED_BEFORE_HEAL_MS
             is_late = fault.parameters.get("mode") == "late_replies" or (fault.kind == "polls" and has_expired)
             return SENDING_RULE if is_late else DEADLINE_RULE
-    return OMITTED_RULE  # its polls were answered
+    first = overlap.stale[0]  # its polls were answered
+    higher = (each for each in list_acks(history) if each.shard == first.shard and each.fence > first.fence)
+    has_rival = any(0 <= each.received_ns - first.sent_ns < RIVAL_WITHIN_MS * MS for each in higher)
+    return OMITTED_RULE if has_rival else FENCE_RULE
 
 
 def check_fences_rise(history: History) -> CheckResult:
@@ -161,7 +167,7 @@ def check_fences_rise(history: History) -> CheckResult:
             ]
     stats = {"new_fences": sum(len(tenures) - 1 for tenures in shards.values())}
     if problems:
-        rule = "the rule that was probably broken: answer with the fence of the last reply, unchanged and as a whole"
+        rule = f"the rule that was probably broken: {FENCE_RULE}"
         return CheckResult("shard_fences", Verdict.INVALID, (*problems[:SHOWN_MAX], rule), stats)
     return pass_if_exercised("shard_fences", "new_fences", stats, "no shard was served by a second owner")
 

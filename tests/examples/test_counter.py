@@ -105,7 +105,8 @@ class ScriptedAgent:
 
     async def answer(self, shards: dict[int, str], *, valid_ms: int = 600_000, status: int = 200) -> dict[str, Any]:
         """Answer a poll, wait until the service has read the reply, and return its next poll."""
-        _, reply = await asyncio.wait_for(self.polls.get(), DEADLINE_S)
+        while (reply := (await asyncio.wait_for(self.polls.get(), DEADLINE_S))[1]).cancelled():
+            pass  # on a busy machine, the service has given up on this poll
         body = {"token": f"t{status}", "shards": shards, "release": {}, "valid_ms": valid_ms, "left": False}
         reply.set_result(web.json_response(body, status=status))
         self.polls.put_nowait(following := await asyncio.wait_for(self.polls.get(), DEADLINE_S))

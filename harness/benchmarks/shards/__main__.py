@@ -35,8 +35,8 @@ TITLES = {
     "join": "a join",
     "stop": "a graceful stop",
     "rolling": "a rolling restart",
-    "freeze": "a worker freezes",
-    "cut": "a worker is cut off",
+    "freeze": "a freeze and return",
+    "cut": "a cut-off worker",
 }
 RENEWAL_PERIOD_S = 2.0
 """The longer of the two sides. The runs spread their failures evenly over it."""
@@ -113,7 +113,7 @@ def render_tables(costs: Costs, version: str) -> Iterator[Table]:
     """Yield a table for each quantity, with the median and the range of the runs."""
     quantities: dict[str, Callable[[Cost], float]] = {
         "Unserved, the worst shard (ms)": lambda cost: cost.unserved_ms,
-        "Unserved, summed over all shards (ms)": lambda cost: cost.total_unserved_ms,
+        "Unserved, summed over all shards (s)": lambda cost: cost.total_unserved_ms / 1000,
         "Two owners, the worst shard (ms)": lambda cost: cost.two_owners_ms,
         "Moves": lambda cost: cost.moves,
     }
@@ -131,7 +131,7 @@ def render_tables(costs: Costs, version: str) -> Iterator[Table]:
 
 
 def _format(value: float) -> str:
-    return f"{value:.1f}" if value < 10 and value % 1 else f"{value:.0f}"
+    return f"{value:.2f}" if value < 10 and value % 1 else f"{value:.0f}"
 
 
 @click.command(help=__doc__, context_settings={"show_default": True})

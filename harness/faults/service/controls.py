@@ -39,13 +39,16 @@ MISTAKES = {
         "holding = self._serving | self._running.keys()", "holding = self._serving", "shard_owner", shards.HOLDING_RULE
     ),
     "service_keeps_its_first_fence": Mistake(
-        " or self._grants[shard].fence != fence", "", "shard_fences", "answer with the fence of the last reply"
+        " or self._grants[shard].fence != fence", "", "shard_owner", shards.FENCE_RULE
+    ),
+    "service_rounds_its_fence": Mistake(
+        "= Grant(fence)", "= Grant(str(int(float(fence))))", "shard_fences", shards.FENCE_RULE
     ),
     "service_gives_up_after_an_error": Mistake(
         "if reply is None:",
         "if reply is None and token:\n                threading.Event().wait()\n            if reply is None:",
         "shards_served",
-        "had healed",
+        "served no shard",
     ),
 }
 

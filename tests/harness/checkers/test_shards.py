@@ -57,13 +57,14 @@ def test_a_late_reply_to_an_earlier_probe_is_no_overlap(late: Note) -> None:
         (ack("s1/1", 1, 5900), fault("polls", "s1", mode="late_replies"), shards.SENDING_RULE),
         (ack("s1/1", 1, 4000), fault("polls", "s3", mode="black_hole"), shards.OMITTED_RULE),
         (ack("s1/1", 1, 4000), fault("partition", "a1"), shards.OMITTED_RULE),
+        (ack("s1/1", 1, 5000), fault("handoff", "a1"), shards.FENCE_RULE),
         (ack("s1/1", 1, 2900, held_ms=800), fault("handoff", "a1"), shards.HOLDING_RULE),
     ],
 )
 def test_an_overlap_names_the_shard_both_processes_the_fault_and_the_rule(
     stale: Note, active: RecordedFault, rule: str
 ) -> None:
-    result = shards.check_one_owner(History(faults=(active,), notes=(*MOVE, stale)))
+    result = shards.check_one_owner(History(faults=(active,), notes=(*MOVE, stale, ack("s2/1", 2, 4100))))
     assert result.verdict is Verdict.INVALID
     for words in ("shard 3 had two owners, s1/1 and s2/1", f"the fault: {active.kind}", f"of {active.target}", rule):
         assert words in "\n".join(result.explanation)
