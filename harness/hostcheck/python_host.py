@@ -52,7 +52,8 @@ class Adder(Sleeper):
 async def main() -> None:
     """Serve until SIGTERM. `Host` reads the environment itself."""
     # With this signal taken, the host cannot interrupt the blocking turn that must outlast its lease.
-    signal.signal(signal.SIGRTMIN + 9, lambda *_: None)
+    if hasattr(signal, "SIGRTMIN"):
+        signal.signal(signal.SIGRTMIN + 9, lambda *_: None)
     async with Host(actors=[Sleeper, Adder], name="python", store=MemoryStore()) as host:
         await host.serve_until_signal()
 
