@@ -2,7 +2,8 @@
 
 Run a campaign with `--seeds 1-1000 --jobs 2`, and replay one run with `--seed 17 --log`.
 
-Replicas share an in-memory log for speed. With --embedded they run the real Raft engine on faulty disks.
+Replicas share an in-memory log for speed. With --embedded they run the real Raft engine on faulty disks. With
+--agents, the cluster has agents and their services instead of hosts.
 Exits with 1 if a property is violated.
 """
 
@@ -15,7 +16,7 @@ from attrs import asdict, evolve
 
 from harness.seeded_bugs import BUGS, Scope, inject_bug
 from harness.simulation.campaign import Totals, parse_seeds, run_seeds
-from harness.simulation.plan import Plan, draw
+from harness.simulation.plan import Plan, draw, draw_agents
 from harness.simulation.run import Result, run_plan
 from harness.simulation.shrink import shrink
 
@@ -31,6 +32,7 @@ from harness.simulation.shrink import shrink
     help="Inject this seeded bug and stop at the first violation.",
 )
 @click.option("--embedded", is_flag=True, help="Use the embedded Raft engine on faulty disks.")
+@click.option("--agents", is_flag=True, help="Run agents and their services instead of hosts.")
 @click.option("--log", is_flag=True, help="With --seed: print every event.")
 @click.option("--shrink", "shrinks", is_flag=True, help="With --seed: minimize a failing plan first.")
 @click.option("--faults", help="With --seed: keep only the faults with these numbers, as in 0,3,4 (- for none).")
@@ -40,6 +42,7 @@ def main(  # noqa: PLR0917 - one parameter per option
     jobs: int,
     bug: str | None,
     embedded: bool,
+    agents: bool,
     log: bool,
     shrinks: bool,
     faults: str | None,
@@ -47,14 +50,21 @@ def main(  # noqa: PLR0917 - one parameter per option
     """Run the selected seeds."""
     if bug and BUGS[bug].part == "engine" and not embedded:
         raise click.UsageError(f"{bug} is a bug of the embedded engine, which runs only with --embedded")
+    if bug and BUGS[bug].part == "lending" and not agents:
+        raise click.UsageError(f"{bug} is a bug of the agent, which runs only with --agents")
+    if agents and embedded:
+        raise click.UsageError(
+            "--agents needs the in-memory log. For the embedded engine: make properties ONLY=cluster"
+        )
     if seed is not None:
+        plan = draw_agents(seed) if agents else draw(seed, embedded=embedded)
         with inject_bug(BUGS[bug]) if bug else nullcontext():
-            result = _run_one(_reduce_plan(draw(seed, embedded=embedded), faults), log=log, shrinks=shrinks)
+            result = _run_one(_reduce_plan(plan, faults), log=log, shrinks=shrinks)
         click.echo(_describe(result))
         sys.exit(bool(result.violated))
     if log or shrinks or faults:
         raise click.UsageError("--log, --shrink and --faults need --seed")
-    summary = _run_campaign(parse_seeds(seeds), jobs, bug or "", embedded=embedded).summary()
+    summary = _run_campaign(parse_seeds(seeds), jobs, bug or "", embedded=embedded, agents=agents).summary()
     click.echo(_format_table(summary))
     sys.exit(bool(summary["violations"]))
 
@@ -95,14 +105,14 @@ def _describe(result: Result) -> str:
     return f"seed {result.seed}: {verdict}\n{result.simulated_s:.1f} s simulated, digest {result.digest}"
 
 
-def _run_campaign(seeds: range, jobs: int, bug: str, *, embedded: bool) -> Totals:
-    totals = Totals(embedded)
-    for result in run_seeds(seeds, jobs=jobs, bug=bug, embedded=embedded):
+def _run_campaign(seeds: range, jobs: int, bug: str, *, embedded: bool, agents: bool) -> Totals:
+    totals = Totals(embedded, agents=agents)
+    for result in run_seeds(seeds, jobs=jobs, bug=bug, embedded=embedded, agents=agents):
         totals.results.append(result)
         if len(totals.results) % 10 == 0:
             click.echo(f"{len(totals.results)} of {len(seeds)} seeds done", err=True)
         if result.violated:
-            options = f"{' --embedded' if embedded else ''}{f' --bug {bug}' if bug else ''}"
+            options = " --embedded" * embedded + " --agents" * agents + (f" --bug {bug}" if bug else "")
             click.echo(f"seed {result.seed}: {result.violated}: {result.text}", err=True)
             click.echo(f"  replay: python -m harness.simulation --seed {result.seed}{options} --log", err=True)
             if bug:

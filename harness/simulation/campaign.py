@@ -15,7 +15,7 @@ from callboard.cli.dependent import exit_with_parent
 from harness.seeded_bugs import BUGS, inject_bug
 from harness.simulation.environment.perturbations import Perturbation
 from harness.simulation.goals import list_goals
-from harness.simulation.plan import QuietKind, draw
+from harness.simulation.plan import QuietKind, draw, draw_agents
 from harness.simulation.run import Result, run_plan
 
 
@@ -31,22 +31,24 @@ def parse_seeds(text: str) -> range:
     return seeds
 
 
-def run_seed(seed: int, bug: str = "", *, embedded: bool = False) -> Result:
-    """Return the result of simulating a seed, optionally with a seeded bug or the embedded engine.
+def run_seed(seed: int, bug: str = "", *, embedded: bool = False, agents: bool = False) -> Result:
+    """Return the result of simulating a seed, optionally with a seeded bug, and the embedded engine or agents.
 
     Raises:
         RuntimeError: The simulator itself failed.
     """
     with inject_bug(BUGS[bug]) if bug else nullcontext():
         try:
-            return run_plan(draw(seed, embedded=embedded))
+            return run_plan(draw_agents(seed) if agents else draw(seed, embedded=embedded))
         except Exception as error:
             raise RuntimeError(f"the simulator failed at seed {seed}") from error
 
 
-def run_seeds(seeds: range, *, jobs: int = 1, bug: str = "", embedded: bool = False) -> Iterator[Result]:
+def run_seeds(
+    seeds: range, *, jobs: int = 1, bug: str = "", embedded: bool = False, agents: bool = False
+) -> Iterator[Result]:
     """Yield the result of each seed."""
-    one = partial(run_seed, bug=bug, embedded=embedded)
+    one = partial(run_seed, bug=bug, embedded=embedded, agents=agents)
     if jobs == 1:
         yield from map(one, seeds)
         return
@@ -60,6 +62,7 @@ class Totals:
 
     embedded: bool = False
     results: list[Result] = field(factory=list)
+    agents: bool = False
 
     def summary(self) -> dict[str, Any]:
         """Return the totals as a JSON-serializable dictionary."""
@@ -70,6 +73,8 @@ class Totals:
         rare = _sum(each.rare for each in results)
         calls, cpu_s = _sum(each.calls for each in results), sum(each.cpu_s for each in results)
         settled = sorted(each.settled_ms for each in results if not each.violated)
+        goals = list_goals(embedded=self.embedded, agents=self.agents)
+        perturbations = [kind for kind in Perturbation if perturbed[kind] or not self.agents]  # most need actors
         return {
             "seeds": len(results),
             "embedded": self.embedded,
@@ -79,14 +84,14 @@ class Totals:
             "undecided seeds": [each.seed for each in results if each.undecided],
             "calls": dict(calls),
             "faults": {kind: [count, effective[kind]] for kind, count in sorted(faults.items())},
-            "perturbations": {kind.value: [perturbed[kind], changed[kind]] for kind in Perturbation},
+            "perturbations": {kind.value: [perturbed[kind], changed[kind]] for kind in perturbations},
             "without effect": [
                 *(kind for kind in sorted(faults) if not effective[kind]),
-                *(kind.value for kind in Perturbation if not changed[kind]),
+                *(kind.value for kind in perturbations if not changed[kind]),
             ],
             "quiet runs": {kind.value: sum(each.quiet == kind for each in results) for kind in QuietKind},
-            "goals": {goal: rare[goal] for goal in list_goals(embedded=self.embedded)},
-            "never met": [goal for goal in list_goals(embedded=self.embedded) if not rare[goal]],
+            "goals": {goal: rare[goal] for goal in goals},
+            "never met": [goal for goal in goals if not rare[goal]],
             "workloads": dict(sorted(_sum(each.workloads for each in results).items())),
             "owner_changes": sum(each.owner_changes for each in results),
             "leader_changes": sum(each.leader_changes for each in results),

@@ -36,6 +36,19 @@ class DiskGoal(StrEnum):
     ENTRIES_DROPPED = "a follower drops entries of an earlier leader"
 
 
-def list_goals(*, embedded: bool) -> tuple[str, ...]:
+class AgentGoal(StrEnum):
+    """Rare situations of agents and their services."""
+
+    CONFIRMED = "a shard moves before its deadline, because its service has stopped"
+    FREED_BY_DEATH = "a shard moves before its deadline, because its service is dead"
+    EXPIRED = "a shard moves after its deadline, while its service still holds it"
+    RESUMED = "a service resumes a shard under the same fence"
+    OUTLIVED = "a service serves while its agent is dead"
+    REFUSED = "an agent refuses a second client"
+
+
+def list_goals(*, embedded: bool, agents: bool = False) -> tuple[str, ...]:
     """Return the situations that a campaign must reach."""
+    if agents:
+        return tuple(goal.value for goal in AgentGoal)
     return tuple(goal.value for goal in (*Goal, *(DiskGoal if embedded else CoverageGoal)))

@@ -14,6 +14,7 @@ from harness.workloads.catalog import NAMES
 
 RESTART_MS = 300
 """Delay before the simulated supervisor restarts a process."""
+AGENTS_NAMESPACE = "kv"
 
 
 @frozen
@@ -55,6 +56,9 @@ class Plan:
     policy: Policy = Policy.EXCLUSIVE
     hosts: int = 4
     sidecars: int = 0
+    agents: int = 0
+    """The number of machines with an agent and its service. `run_plan` then runs neither hosts nor their workloads."""
+    shards: int = 12
     handoff: HandoffSettings = field(factory=HandoffSettings)
     slot_bits: int = 4
     clock_error_ppm: int = 10_000
@@ -168,6 +172,47 @@ DISK_KINDS: Kinds = {
     "replace_disk": (2, 50, 2000),
 }
 """Only for the embedded engine, since the shared log has no disks."""
+AGENT_KINDS: Kinds = {
+    "lose_polls": (10, 2000, 10_000),
+    "cut_service": (4, 200, 5000),
+    "freeze_service": (4, 100, 6000),
+    "kill_service": (3, 0, 3000),
+    "stop_service": (3, 0, 0),
+    "second_client": (3, 0, 0),
+    "sicken_service": (2, 1000, 8000),
+    "freeze_agent": (4, 100, 6000),
+    "cut_agent": (5, 200, 8000),
+    "kill_agent": (4, 0, 3000),
+    "stop_agent": (3, 0, 2000),
+    "end_command": (4, 0, 2000),
+    "add_agent": (3, 0, 0),
+    "twin_agent": (2, 500, 5000),
+    "drain_agent": (10, 50, 3000),
+    "remove_agent": (3, 0, 0),
+    "move_shard": (3, 0, 0),
+}
+"""Only for seeds with agents."""
+AGENT_CLUSTER_KINDS: Kinds = {
+    kind: KINDS[kind]
+    for kind in (
+        "isolate_leader",
+        "halves",
+        "one_way",
+        "slow_node",
+        "reset_all",
+        "freeze_leader",
+        "kill_leader",
+        "elect",
+    )
+}
+"""The faults of replicas and the network in those seeds."""
+AGENT_UPHEAVALS: Kinds = {
+    "lengthen_lease": (1, 500, 3000),
+    "restore_backup": (1, 0, 3000),
+    "replace_cluster": (1, 0, 0),
+    "move_cluster": (1, 0, 0),
+}
+"""A seed has at most one: a cluster that follows a lost one cannot know of a lease that was lengthened in between."""
 MOVING_SHARE = 0.15
 """Fraction of seeds without sidecars that also move the cluster to a new replica group."""
 REUSING_SHARE = 0.4
@@ -192,6 +237,29 @@ def draw(seed: int, *, embedded: bool = False) -> Plan:
     plan = _draw_cluster(seed, embedded=embedded)
     # The callers of idempotent methods abandon and repeat calls, which a quiet run would report.
     return evolve(plan, workloads=tuple(name for name in NAMES if not plan.quiet or name != "idempotent_calls"))
+
+
+def draw_agents(seed: int) -> Plan:
+    """Generate the plan for a seed with agents instead of hosts."""
+    random = Random(f"agents {seed}")
+    handoff = random.choices([QUICK, SLOPPY_CLOCKS, LONG_TIMEOUTS, DEFAULT], [4, 3, 3, 1])[0]
+    duration_ms = random.choice([6, 9]) * handoff.lease_ms
+    faults = generate_faults(random, _choose_swarm(random, "anything", AGENT_KINDS), (8, 24), duration_ms)
+    faults += generate_faults(random, AGENT_CLUSTER_KINDS, (0, 5), duration_ms)
+    faults += generate_faults(random, AGENT_UPHEAVALS, (0, 2), duration_ms)
+    return Plan(
+        seed=seed,
+        faults=_cluster_faults(random, faults, duration_ms) if random.random() < 0.5 else faults,
+        duration_ms=duration_ms,
+        namespace=AGENTS_NAMESPACE,
+        hosts=0,
+        agents=random.choice([2, 2, 3, 4]),
+        shards=random.choice([1, 3, 12, 12, 50]),
+        handoff=handoff,
+        clock_error_ppm=handoff.rate_error_ppm,
+        log=LogTimes(check_quorum=random.random() < 0.6, replies_lost_percent=random.choice([0, 3])),
+        delay_ms=random.choice([2, 5, 20]),
+    )
 
 
 def _draw_cluster(seed: int, *, embedded: bool) -> Plan:

@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from itertools import islice
-from typing import Any
+from typing import Any, override
 
 from attrs import evolve, field, frozen
 
@@ -21,10 +21,12 @@ from harness.simulation.checkers.convergence import settle
 from harness.simulation.checkers.history import UNDECIDED, find_violations
 from harness.simulation.checkers.leaks import check_nothing_left
 from harness.simulation.checkers.quiet import check_no_retries
+from harness.simulation.checkers.shards import settle_shards
 from harness.simulation.environment.hosts import HostProcess
 from harness.simulation.environment.logs import capture_logs
 from harness.simulation.environment.perturbations import PerturbedLoop
 from harness.simulation.environment.world import CALLS, REMINDERS
+from harness.simulation.faults.agents import AgentInjector
 from harness.simulation.faults.disk import DiskInjector
 from harness.simulation.faults.injector import Injector
 from harness.simulation.monitors.log import LogChecker
@@ -84,7 +86,7 @@ NEWLINE = "\n"
 
 def run_plan(plan: Plan, *, say: Printer | None = None) -> Result:
     """Run a plan. A broken property is part of the result; other exceptions are bugs of the simulator."""
-    return Run(plan, say).execute()
+    return (AgentRun if plan.agents else Run)(plan, say).execute()
 
 
 @contextmanager
@@ -137,7 +139,7 @@ class Run:
     async def main(self) -> PropertyViolation | None:
         """Run until the end or the first violation."""
         self.world = self.world_type(self.plan)
-        self.faults = DiskInjector(self.world) if self.plan.embedded else Injector(self.world)
+        self.faults = self._create_injector()
         if self.say is not None:
             self.world.recorder.listener = self._print
         self.world.loop.set_exception_handler(self._on_loop_error)
@@ -157,6 +159,9 @@ class Run:
         except PropertyViolation as violation:
             return violation
         return self.check_history()
+
+    def _create_injector(self) -> Injector:
+        return DiskInjector(self.world) if self.plan.embedded else Injector(self.world)
 
     def _on_loop_error(self, _loop: object, context: dict[str, Any]) -> None:
         self.world.report_violation("NoUnexpectedErrors", f"{context['message']}: {context.get('exception')!r}")
@@ -334,3 +339,26 @@ class Run:
             simulated_s=self.world.now_s(),
             digest=self.world.recorder.digest(),
         )
+
+
+class AgentRun(Run):
+    """A run of agents and their services. `ShardMonitor` checks them throughout."""
+
+    @override
+    def _create_injector(self) -> Injector:
+        return AgentInjector(self.world)
+
+    @override
+    async def _run_phases(self) -> None:
+        world = self.world
+        world.start()
+        await asyncio.sleep(START_S + self.plan.handoff.wait_ms() / 1000)  # the first grant waits for one lease
+        self.faults.schedule()
+        await asyncio.sleep(self.plan.duration_ms / 1000)
+        await self.faults.heal()
+        world.recorder.note("healed")
+        self.settled_ms = await settle_shards(world)
+        for machine in world.agents.machines:
+            await world.agents.stop_agent(machine)
+        gc.collect()  # see `Run`
+        await self._end()

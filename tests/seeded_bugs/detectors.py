@@ -27,7 +27,7 @@ from harness.faults.campaign import find
 from harness.faults.scenarios import CONTROLS
 from harness.modelcheck.traces import validate_traces
 from harness.seeded_bugs import BUGS, Bug, Scope, inject_bug
-from harness.simulation.plan import draw
+from harness.simulation.plan import draw, draw_agents
 from harness.simulation.run import run_plan
 from harness.traces.gather import SUBJECTS, TraceSet
 from tests.properties.cluster.machine import ClusterMachine
@@ -46,6 +46,7 @@ TRACED = {
     "turns": ("OverlappingTurns",),
     "messages": ("DurableMessages",),
     "receipts": ("Receipts",),
+    "lending": ("LentLease",),
     "traffic": ("OverlappingTurns", "Receipts", "DurableMessages"),
     "traced": ("RetainedActors", "DurableMessages", "Receipts"),
 }
@@ -171,7 +172,7 @@ def simulator(bug: Bug, limits: Limits) -> Finding:
         return NOT_APPLICABLE
     with inject_bug(bug):
         for seed in range(1, limits.seeds + 1):
-            plan = draw(seed, embedded=bug.part == "engine")
+            plan = draw_agents(seed) if bug.part == "lending" else draw(seed, embedded=bug.part == "engine")
             if bug.policy is not Policy.EXCLUSIVE:
                 plan = evolve(plan, policy=bug.policy)
             try:

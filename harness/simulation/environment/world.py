@@ -1,4 +1,4 @@
-"""The simulator's cluster: a `SimulatedCluster` with sidecars, perturbations, supervised hosts and monitors."""
+"""The simulator's cluster: a `SimulatedCluster` with sidecars, agents, perturbations, supervised hosts and monitors."""
 
 import asyncio
 import signal
@@ -29,15 +29,17 @@ from harness.checkers.history import Recorder
 from harness.checkers.violation import PropertyViolation
 from harness.dapr.heartbeat import HeartbeatSidecar
 from harness.dapr.modern import ModernSidecar
+from harness.simulation.environment.agents import Agents
 from harness.simulation.environment.embedded import EmbeddedGroup
 from harness.simulation.environment.hosts import HostProcess, SimulatedHost
 from harness.simulation.environment.perturbations import Perturbation, Perturbations, PerturbedLoop
 from harness.simulation.environment.sidecars import SERVICE, TYPE_SETS, SidecarProcess, Sidecars
 from harness.simulation.environment.store import SharedStore, StoreClient
 from harness.simulation.environment.transport import CountingNetwork, PerturbedTransport
-from harness.simulation.goals import DiskGoal, Goal
+from harness.simulation.goals import AgentGoal, DiskGoal, Goal
 from harness.simulation.monitors.log import LogChecker
 from harness.simulation.monitors.retries import MOVE, START, TABLE_MS, RetryMonitor, Waste
+from harness.simulation.monitors.shards import ShardMonitor
 from harness.simulation.plan import RESTART_MS, Plan
 from harness.workloads.catalog import list_actors
 
@@ -200,7 +202,8 @@ class World(SimulatedCluster, ABC):
     callers_continue: asyncio.Event = field(init=False, factory=asyncio.Event)
     """Cleared to pause the callers."""
     sidecars: Sidecars = field(init=False)
-    rare: Counter[Goal | DiskGoal] = field(init=False, factory=Counter)
+    agents: Agents = field(init=False)
+    rare: Counter[Goal | DiskGoal | AgentGoal] = field(init=False, factory=Counter)
     quiet: RetryMonitor = field(init=False)
     committed_s: dict[int, float] = field(init=False, factory=dict)
     """When each version of the hosts' table was committed."""
@@ -234,6 +237,7 @@ class World(SimulatedCluster, ABC):
             self.log = EmbeddedGroup(self, self.network.tcp, settings=self.plan.embedded)
         self.checker = LogChecker(self.record_goal)
         self.sidecars = Sidecars(tuple(self.addresses.split(",")))
+        self.agents = Agents(self, plan, ShardMonitor(self.report_violation, self.record_goal))
 
     # -- the workload --------------------------------------------------------------------------------------------------
 
@@ -252,7 +256,7 @@ class World(SimulatedCluster, ABC):
         if not self.violation.done():
             self.violation.set_result(PropertyViolation(name, text))
 
-    def record_goal(self, situation: Goal | DiskGoal) -> None:
+    def record_goal(self, situation: Goal | DiskGoal | AgentGoal) -> None:
         """Count a coverage goal that the run has met."""
         self.rare[situation] += 1
         if situation in MISDIRECTED:
@@ -315,16 +319,18 @@ class World(SimulatedCluster, ABC):
             self._most_run = not self._most_run
             self.recorder.note("most_replicas_run", holds=self._most_run)
 
-    def lose_cluster(self) -> None:
-        """Replace all replicas with empty ones that wait for a restore."""
+    def lose_cluster(self, *, has_backup: bool = True) -> None:
+        """Replace all replicas with empty ones, which wait for a restore or else form a new cluster."""
         assert isinstance(self.log, SharedLog)
         for name in self.replica_names:
             self.kill_replica(name)
-        self.restores += 1
+        self.restores += has_backup
         seen = self.log.seen
         self.log = self.make_shared_log(self.plan.log, f"log {self.restores}")
         self.log.seen = seen
         self.checker.reset()
+        if not has_backup:  # a new cluster repeats the versions of the old one
+            self.checker.views.clear()
         for name in self.replica_names:
             self.start_replica(name)
 
@@ -580,10 +586,15 @@ class World(SimulatedCluster, ABC):
     # -- everybody -----------------------------------------------------------------------------------------------------
 
     def nodes(self) -> list[str]:
-        """Return the network nodes of all replicas, running hosts, routers and sidecars."""
+        """Return the network nodes of all replicas, running hosts, routers, sidecars and agents."""
         processes = (*self.routers, *self.sidecars.processes)
         hosts = (host.node for host in self.living_hosts())
-        return [*self.replica_names, *hosts, *(each.name for each in processes)]
+        return [
+            *self.replica_names,
+            *hosts,
+            *(each.name for each in processes),
+            *(each.node for each in self.agents.machines),
+        ]
 
     def end(self) -> None:
         """End the run and kill all processes."""
@@ -600,7 +611,9 @@ class World(SimulatedCluster, ABC):
             self.start_host(f"h{number}")
         for number in range(self.plan.sidecars):
             self.start_sidecar(f"s{number}")
-        for number in (1, 2):
+        for _ in range(self.plan.agents):
+            self.agents.add_machine()
+        for number in () if self.plan.agents else (1, 2):
             self.start_router(f"c{number}")
             self.operators.append(self.loop.create_task(self.operate(self.random(f"operator {number}"))))
 

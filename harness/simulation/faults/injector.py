@@ -70,9 +70,10 @@ class Injector:
         """Schedule the plan's faults and enable random cancellations."""
         self.world.perturbations.cancel_percent = self.world.plan.cancel_percent
         for fault in self.world.plan.faults:
-            self.world.loop.call_later(fault.at_ms / 1000, self._begin, fault)
+            self.world.loop.call_later(fault.at_ms / 1000, self.begin, fault)
 
-    def _begin(self, fault: PlannedFault) -> None:
+    def begin(self, fault: PlannedFault) -> None:
+        """Inject a fault now. It ends after its duration."""
         if self.world.over:
             return
         running = ActiveFault(fault)

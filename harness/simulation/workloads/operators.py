@@ -26,6 +26,8 @@ WEIGHED = ("ghost-1", "ghost-2")
 async def change(world: World, method: str, **fields: Any) -> bool | None:
     """Send an admin change to the replicas in rotation until one acknowledges it.
 
+    It applies to the plan's namespace, unless `fields` names another.
+
     Returns:
         Whether it changed anything, or None if no attempt was acknowledged and the outcome is unknown.
     """
@@ -35,7 +37,7 @@ async def change(world: World, method: str, **fields: Any) -> bool | None:
             world.changes += 1
             request_id = f"request {world.changes}"
         kind = getattr(admin_pb2, f"{method}Request")
-        request = kind(namespace=world.plan.namespace, request_id=request_id, **fields)
+        request = kind(request_id=request_id, **({"namespace": world.plan.namespace} | fields))
         try:
             reply = await world.ask(next(addresses), method, request)
         except StatusError as error:

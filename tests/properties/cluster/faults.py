@@ -11,6 +11,7 @@ from harness.faults.samples import ACTOR_TYPE
 from harness.simulation.environment.hosts import HostProcess
 from harness.simulation.environment.sidecars import TYPE_SETS, SidecarProcess
 from harness.simulation.faults.injector import NORMAL_MS
+from harness.simulation.plan import PlannedFault
 from harness.simulation.workloads.operators import Operator, change
 from tests.properties.cluster.calls import CALLS_MS, Calls
 from tests.properties.cluster.roles import is_in_round
@@ -111,6 +112,11 @@ class Cluster(Calls):
             await self._workload.read(caller, replica.name)
 
         await asyncio.gather(*(write_then_read(number * READER_GAP_S) for number in range(READERS)))
+
+    # Agents
+
+    async def disturb_machine(self, machine: int, fault: str, for_ms: int) -> None:
+        self._agent_faults.begin(PlannedFault(0, fault, machine, self._random.randrange(1 << 16), for_ms))
 
     # Faults
 
@@ -259,7 +265,7 @@ class Cluster(Calls):
         """Heal, stop the workload, and wait for the steps that are still running."""
         self._faults_ended = True
         self.run(self.heal())
-        self._finish_steps()
+        self.finish(self._agent_faults.heal())
 
 
 def _list_links(ones: Sequence[Process], others: Sequence[Process]) -> list[tuple[str, str]]:

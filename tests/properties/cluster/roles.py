@@ -12,6 +12,7 @@ def find_holders(world: World, role: str, victims: Sequence[str]) -> Sequence[Pr
     """Return the processes that have a role. `victims` names the targets of the earlier steps, in order."""
     replicas, hosts, namespace = list(world.replicas.values()), world.living_hosts(), world.namespace()
     leader = world.replicas[world.log.leader or world.checker.state.epoch_holder.partition("/")[0]]
+    agents = [machine.process for machine in world.agents.machines if machine.process.alive]
     groups: dict[str, Sequence[Process]] = {
         "leader": [leader],
         "follower": [each for each in replicas if each is not leader],
@@ -20,7 +21,8 @@ def find_holders(world: World, role: str, victims: Sequence[str]) -> Sequence[Pr
         "host": hosts,
         "sidecar": world.sidecars.processes,
         "router": world.routers,
-        "everyone": [*replicas, *hosts, *world.sidecars.processes, *world.routers],
+        "agent": agents,
+        "everyone": [*replicas, *hosts, *world.sidecars.processes, *world.routers, *agents],
     }
     match role.split():
         case ["first", group]:

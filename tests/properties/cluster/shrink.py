@@ -35,10 +35,7 @@ def shrink(
     """Return fewer and simpler steps that violate the same property, and their violation."""
     steps, attempt = tuple(map(_format_step, steps)), cache(replay)
     say(f"{violation.name} is violated after {len(steps)} steps; shrinking")
-    idle = (steps[0].replace(", busy=True", ""), *steps[1:])
-    if idle != steps and (found := attempt(idle)) and found.name == violation.name:
-        steps = idle
-        violation = found
+    steps, violation = _drop_option(", busy=True", steps, violation, attempt)
     size = len(steps)
     while size:
         before = len(steps)
@@ -53,6 +50,21 @@ def shrink(
         simpler = (*steps[:at], re.sub(r".*then_ms", "state.wait(ms", steps[at]), *steps[at + 1 :])
         if (found := attempt(simpler)) and found.name == violation.name:
             steps, violation = simpler, found
+    if not any(re.match(r"state\.(disturb_|move_shards)", step) for step in steps):
+        steps, violation = _drop_option(", with_agents=True", steps, violation, attempt)
+    return steps, violation
+
+
+def _drop_option(
+    option: str,
+    steps: Sequence[str],
+    violation: PropertyViolation,
+    attempt: Callable[[Sequence[str]], PropertyViolation | None],
+) -> tuple[Sequence[str], PropertyViolation]:
+    """Remove an option from the first step, unless the violation needs it."""
+    simpler = (steps[0].replace(option, ""), *steps[1:])
+    if option in steps[0] and (found := attempt(simpler)) and found.name == violation.name:
+        return simpler, found
     return steps, violation
 
 
