@@ -9,11 +9,13 @@ from attrs import define, field, frozen
 from callboard.core.state.versions import Policy
 from harness.modelcheck.traces import Trace, TraceSpec
 from harness.traces import (
+    agent_runs,
     barrier,
     clients,
     eventual,
     exclusive,
     leases,
+    lending,
     membership,
     message_runs,
     messages,
@@ -111,6 +113,10 @@ def _project_incarnations(records: list[Record]) -> Iterable[Projection]:
     return (partial(leases.project, records, who) for who in leases.list_incarnations(records))
 
 
+def _project_shards(records: list[Record]) -> Iterable[Projection]:
+    return (partial(lending.project, records, *place) for place in lending.list_projections(records))
+
+
 SUBJECTS: dict[str, Subject] = {
     "ExclusiveHandoff": Subject(specs.EXCLUSIVE, runs.record_exclusive, _project_slots),
     "RetainedActors": Subject(specs.RETAINED, runs.record_retained, _project_actors),
@@ -134,6 +140,7 @@ SUBJECTS: dict[str, Subject] = {
     "Receipts": Subject(
         specs.RECEIPTS, receipt_runs.record_receipts, lambda records: [partial(receipts.project, records)]
     ),
+    "LentLease": Subject(specs.LENDING, agent_runs.record_agents, _project_shards),
 }
 PROCESS_SPECS = ("ExclusiveHandoff", "RetainedActors")
 """Specifications that real processes can be checked against. The others need the simulator's clocks or workloads."""

@@ -8,6 +8,7 @@ from typing import Any
 from harness.modelcheck.traces import Line, Trace, TraceSpec
 from harness.traces import barrier, eventual, membership, messages, receipt_runs
 from harness.traces.leases import PPM_PER_TICK, UNIT
+from harness.traces.runs import HANDOFF
 
 HERE = Path(__file__).resolve().parent
 SPECIFICATIONS = HERE.parents[1] / "tla"
@@ -219,5 +220,26 @@ RECEIPTS = TraceSpec(
     data=lambda traces: {
         "CallKeys": [trace.constants["keys"] for trace in traces],
         "CallArguments": [trace.constants["arguments"] for trace in traces],
+    },
+)
+
+
+def _lending_constants(_traces: Sequence[Trace]) -> tuple[str, ...]:
+    rate = HANDOFF.rate_error_ppm // 10_000  # in percent, because TLC's integers have 32 bits
+    return (
+        *("Clients <- TraceClients", "Descendants <- TraceClients", "Connections <- TraceConnections", "Unit = 1"),
+        *(f"Slow = {100 - rate}", f"Fast = {100 + rate}", f"Lease = {HANDOFF.lease_ms}"),
+        *(f"Max{name} = 100000" for name in ("Age", "Late", "Replies", "Fence", "Lives")),
+    )
+
+
+LENDING = TraceSpec(
+    path=HERE / "TraceLentLease.tla",
+    directory=SPECIFICATIONS / "agent",
+    constants=_lending_constants,
+    invariants=("ServesUnderGrant", "OneServiceServes", "FencesRise"),
+    data=lambda traces: {
+        "ClientCount": max(trace.constants["clients"] for trace in traces),
+        "ConnectionCount": max(trace.constants["connections"] for trace in traces),
     },
 )

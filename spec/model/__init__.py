@@ -9,6 +9,7 @@ Suggested reading order:
     membership  the replicated state machine
     barrier     rounds of lock, update, unlock
     exclusive   slot handoff between hosts
+    lending     what an agent lends to its service, and when it may release a shard
     actors      turn scheduling within one host
     turns       what a turn commits to the state store
     stores      which placement cluster a state store serves

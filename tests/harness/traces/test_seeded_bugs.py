@@ -39,6 +39,7 @@ def test_traces_find_a_seeded_bug_in_few_runs(name: str) -> None:
         catching("receipts_last_half_their_period", "Receipts", "Sweep"),
         catching("sweep_trusts_the_last_row", "Receipts", "Sweep"),
         catching("shared_commit_skips_ahead", "OverlappingTurns", "Send"),
+        catching("any_death_frees_shards", "LentLease", "ObserveDeath"),
     ],
 )
 @pytest.mark.slow
