@@ -9,6 +9,7 @@ from typing import get_args, get_type_hints
 
 import pytest
 
+from callboard.agent.contract import Poll, Reply
 from callboard.consensus.etcd_engine import layout
 from callboard.consensus.pysyncobj_engine import codec
 from callboard.consensus.pysyncobj_engine.identity import LinkHello
@@ -20,7 +21,12 @@ from harness.modelcheck.tlamodule import parse_module
 
 TLA = Path(__file__).parents[2] / "tla"
 TABLE = (TLA / "Messages.md").read_text(encoding="utf-8")
-UNIONS = {"raft": codec.Message.__value__ | LinkHello, "etcd": get_type_hints(layout.encode)["record"], "log": Command}
+UNIONS = {
+    "raft": codec.Message.__value__ | LinkHello,
+    "etcd": get_type_hints(layout.encode)["record"],
+    "log": Command,
+    "agent": Poll | Reply,
+}
 PROTOS = {"host": host_pb2, "relays": relays_pb2, "actors": actors_pb2, "dapr": placement_pb2}
 
 
