@@ -66,6 +66,7 @@ def plan_parts(size: str, jobs: int) -> list[Part]:
     cluster = sized(f"tests.properties cluster --jobs {jobs}", "", "--time 5m", "--time 20m")
     simulate = f"harness.simulation --jobs {jobs}"
     simulated = sized(f"{simulate} --seeds", "1-2", "1-1000", "1-5000")
+    agents = sized(f"{simulate} --agents --seeds", "1-2", "1-200", "1-1000")
     embedded = sized(f"{simulate} --embedded --seeds", "1-2", "1-400", "1-1600")
     matrix = sized(f"harness.simulation.matrix --jobs {jobs}", "leader/port/refused --seeds 1")
     live = f"pytest -v -n {jobs} --maxschedchunk 1 tests/faults/test_live.py -m"
@@ -100,7 +101,7 @@ def plan_parts(size: str, jobs: int) -> list[Part]:
     return [
         Part("slow", "the tests that make test excludes", 17, [slow]),
         Part("properties", "Hypothesis tests with new random examples", 8, [properties, cluster]),
-        Part("simulated", "simulated clusters", 38, [simulated]),
+        Part("simulated", "simulated clusters, with hosts or agents", 40, [simulated, agents]),
         Part("embedded", "simulated clusters with Raft on failing disks", 18, [embedded]),
         Part("matrix", "recovery from gray failures, on virtual time", 19, [matrix]),
         Part("faults", "real clusters of every policy under faults", 26, [faults]),
