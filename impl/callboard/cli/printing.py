@@ -2,6 +2,7 @@
 
 import errno
 import os
+import shutil
 import sys
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -9,13 +10,14 @@ from typing import TYPE_CHECKING, Any, override
 
 import click
 from rich import box
+from rich.cells import cell_len, set_cell_size
 from rich.console import Console, Group
 from rich.padding import Padding
 from rich.table import Table
 from rich.text import Text
 
 from callboard.cli.errors import UnknownError
-from callboard.cli.terminal import print_json, warn
+from callboard.cli.terminal import echo, print_json, warn
 from callboard.core.durations import format_duration_ms
 from callboard.util.text import escape_unprintable
 
@@ -46,6 +48,16 @@ def print_rows(console: Console, rows: Sequence[Mapping[str, str]], heading: str
         console.print(row[heading], style="bold", soft_wrap=True)
         cells = "  ".join(f"{name}: {text}" for name, text in row.items() if text and name != heading)
         console.print(Padding.indent(cells, 2))
+
+
+def print_columns(rows: Sequence[Mapping[str, str]]) -> None:
+    """Print a table like `build_table`, but without wrapping its cells. rich would need seconds for many rows."""
+    names = [name for name in rows[0] if any(row[name] for row in rows)]
+    lines = [names, *([escape_unprintable(row[name] or "-") for name in names] for row in rows)]
+    widths = [max(map(cell_len, column)) for column in zip(*lines, strict=True)]
+    heading, *body = ("  ".join(map(set_cell_size, line, widths, strict=True)).rstrip() for line in lines)
+    rule = "\N{BOX DRAWINGS LIGHT HORIZONTAL}" if make_console().encoding.startswith("utf") else "-"
+    echo(heading, rule * min(sum(widths) + 2 * len(widths) - 2, shutil.get_terminal_size().columns), *body)
 
 
 def build_facts_table(title: str, value: str, facts: Mapping[str, str]) -> Table:

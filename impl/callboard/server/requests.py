@@ -7,7 +7,7 @@ from google.protobuf.message import DecodeError, Message
 from callboard.protos.convert import check_names
 from callboard.transport import Code, ServerCall, StatusError, UnaryMethod, read_first_message
 
-UNCHECKED_FIELDS = frozenset({"actor_id", "after"})
+UNCHECKED_FIELDS = frozenset({"actor_id", "actor_ids", "after"})
 """Fields that are exempt from validation because errors and logs never echo them."""
 
 

@@ -113,6 +113,22 @@ async def test_a_new_leader_gives_hosts_time_to_reconnect_before_it_calls_them_s
         assert any(views.list_silent("first", leader.state.host_namespaces["first"], leases)) == (state == "silent")
 
 
+async def test_the_view_after_a_change_shows_that_change() -> None:
+    leader = await start_leader("a")
+    assert leader._console is not None
+    await leader._console.ask("state", b"{}", operator="ada")
+    await leader._console.ask("MarkHost", b'{"namespace": "first", "host": "a", "cordoned": true}', operator="ada")
+    state = json.loads(await leader._console.ask("state", b"{}", operator="ada"))
+    assert state["namespace"]["hosts"][0]["marks"] == ["cordoned"]
+
+
+@pytest.mark.parametrize(("follows_stall", "state"), [(False, "silent"), (True, "reconnecting")])
+async def test_a_stream_that_a_stalled_leader_has_lost_is_no_silence(state: str, *, follows_stall: bool) -> None:
+    namespace = (await start_leader("a")).state.host_namespaces["first"]
+    lease = LeaseState(namespace.members["a"].incarnation, "a", False, 0, 7000, follows_stall=follows_stall)
+    assert [each.state for each in views.list_members("first", namespace, [lease])] == [state]
+
+
 async def test_a_follower_says_in_plain_words_that_the_leader_is_lost() -> None:
     group = Group()
     await group.begin()

@@ -67,6 +67,10 @@ class Liveness:
         """Restart all failure timeouts after a leader stall, because unread messages may be queued."""
         self._grace_until_ms = now_ms + self.namespace.settings.failure_timeout_ms
 
+    def follows_stall(self, now_ms: int) -> bool:
+        """Return whether the failure timeouts that a stall of the leader has restarted are still running."""
+        return now_ms < self._grace_until_ms
+
     def is_member(self, incarnation: int) -> bool:
         """Return whether the incarnation is a member in the newest state that this leader has seen."""
         return incarnation in self._heard

@@ -62,7 +62,9 @@ def _describe_changes(name: str, before: ReplicatedState, after: ReplicatedState
         yield "namespace", "the namespace was deleted"
         return
     if old is None:
-        yield "namespace", f"the namespace was created with policy {new.policy.value}"
+        shards = new.shards if isinstance(new, HostNamespace) else 0
+        kind = f"{shards:,} shards" if shards else f"policy {new.policy.value}"
+        yield "namespace", f"the namespace was created with {kind}"
     earlier = {} if old is None else {host: member.incarnation for host, member in old.members.items()}
     present = {host: member.incarnation for host, member in new.members.items()}
     if earlier != present:

@@ -16,7 +16,7 @@ PAGE = files("callboard.server.console") / "page"
 FILES = {
     "/": ("console.html", "text/html"),
     "/console.css": ("console.css", "text/css"),
-    "/console.js": ("console.js", "text/javascript"),
+    **{f"/{name}": (name, "text/javascript") for name in ("console.js", "dom.js", "timeline.js")},
 }
 HEADERS = {
     "Cache-Control": "no-cache",
