@@ -33,6 +33,7 @@ WITH_HOST = {
     "status": "",
     "members": "",
     "lookup": "Lamp a",
+    "owners": "Lamp a",
     "handoff": "",
     "weight": "h1 50",
     "cordon": "h1",

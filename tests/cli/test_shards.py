@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 from attrs import evolve
 
+from callboard.cli.doctor.namespace_rules import check_reported_problems
 from callboard.cli.doctor.reports import DiagnosticReport, HostReport, ReplicaReport
 from callboard.core.state.shards import SHARD_TYPE
 from callboard.core.state.slot_records import HostFault
@@ -132,3 +133,6 @@ def test_doctor_gives_a_remedy_for_an_applications_fault(remedy: str, *, is_agen
     (finding,) = diagnose(DiagnosticReport([leader], handoff=handoff, hosts=[host]))
     assert finding.what.endswith("is drained automatically: its application reports a fault.")
     assert remedy in finding.remedy
+    handoff.problems.append("host a of namespace kv: its application reports a fault: 'full'")
+    (reason,) = check_reported_problems(DiagnosticReport([leader], handoff=handoff))
+    assert reason.remedy.startswith("Fix that cause.")

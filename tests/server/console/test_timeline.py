@@ -2,22 +2,24 @@
 
 import re
 from pathlib import Path
+from typing import Any
 
 import pytest
 from playwright.async_api import expect
 
+from callboard.core.state.shards import SHARD_TYPE
 from callboard.core.state.slot_records import Cause
+from callboard.server.console.timeline import render_timeline
 from harness.cluster.processes import DEADLINE_S
 from tests.support.browser import find_readability_problems, open_page
 from tests.support.replicas import callboard, run_replica
 from tests.support.shards import NAMESPACE, change_agents, create_shards
 
-pytestmark = pytest.mark.slow
-
 WAIT_MS = DEADLINE_S * 1000
 
 
-@pytest.mark.parametrize(("shards", "agents"), [(12, 3), (16_384, 5), (1000, 40)])
+@pytest.mark.slow
+@pytest.mark.parametrize(("shards", "agents"), [(12, 3), (16_384, 5)])
 async def test_owners_over_time_are_readable(shards: int, agents: int, chromium: str, tmp_path: Path) -> None:
     async with run_replica() as replica:
         await create_shards(replica, shards)
@@ -44,3 +46,14 @@ async def test_owners_over_time_are_readable(shards: int, agents: int, chromium:
             await expect(page.locator("#owners-title")).to_have_text(f"Owners of shard {shards - 1} over time")
             await expect(page.locator("#tenures li").last).to_contain_text("had no owner")
             await page.locator("#owners").screenshot(path=tmp_path / f"shard-{shards}.png")
+
+
+async def test_the_rows_of_a_large_fleet_stay_short_and_account_for_every_shard() -> None:
+    async with run_replica() as replica:
+        await create_shards(replica, 1000)
+        await change_agents(replica, *(f"kv-{number:02}" for number in range(39)))
+        await change_agents(replica, "new")
+        rows: Any = render_timeline(replica.state.host_namespaces[NAMESPACE], SHARD_TYPE)["rows"]
+    assert [(len(row["shares"]), sum(slots for _, slots, _ in row["shares"])) for row in rows] == [(5, 1000)] * 2
+    assert rows[0]["shares"][0] == ("new", 25, 25)
+    assert rows[0]["moves"][0]["reason"].endswith(" and 21 more")

@@ -7,6 +7,7 @@ from attrs import asdict, frozen
 
 from callboard.core.state.records import ReplicatedState
 from callboard.core.state.slot_records import HostMark, HostNamespace
+from callboard.protos.admin import Terms, get_terms
 from callboard.server.hosts.history import REASONS, list_drain_changes
 
 CHANGES_KEPT = 200
@@ -61,8 +62,9 @@ def _describe_changes(name: str, before: ReplicatedState, after: ReplicatedState
     if new is None:
         yield "namespace", "the namespace was deleted"
         return
+    shards = new.shards if isinstance(new, HostNamespace) else 0
+    terms = get_terms(shards)
     if old is None:
-        shards = new.shards if isinstance(new, HostNamespace) else 0
         kind = f"{shards:,} shards" if shards else f"policy {new.policy.value}"
         yield "namespace", f"the namespace was created with {kind}"
     earlier = {} if old is None else {host: member.incarnation for host, member in old.members.items()}
@@ -73,11 +75,11 @@ def _describe_changes(name: str, before: ReplicatedState, after: ReplicatedState
         if gone - come:
             why = _find_reason(new, {host: earlier[host] for host in gone - come})
             verb, because = ("is", ": ") if len(gone - come) == 1 else ("are", ", each because ")
-            yield "left", f"{_format_names(gone - come)} {verb} gone" + (because + why if why else "")
+            yield "left", f"{_format_names(gone - come, terms)} {verb} gone" + (because + why if why else "")
         if come - gone:
-            yield "joined", f"{_format_names(come - gone)} joined"
+            yield "joined", f"{_format_names(come - gone, terms)} joined"
         if come & gone:
-            yield "joined", f"{_format_names(come & gone)} joined again"
+            yield "joined", f"{_format_names(come & gone, terms)} joined again"
     if isinstance(new, HostNamespace):
         marks = old.marks if isinstance(old, HostNamespace) else {}
         for host in sorted(marks.keys() | new.marks.keys()):
@@ -87,11 +89,11 @@ def _describe_changes(name: str, before: ReplicatedState, after: ReplicatedState
             yield "marked", f"{host} is drained automatically: {reason}" if reason else f"{host} is readmitted"
 
 
-def _format_names(hosts: set[str]) -> str:
+def _format_names(hosts: set[str], terms: Terms) -> str:
     names = sorted(hosts)
     if len(names) <= 3:
         return ", ".join(names)
-    return f"{len(names)} hosts ({', '.join(names[:3])}, ...)"
+    return f"{len(names)} {terms.host}s ({', '.join(names[:3])}, ...)"
 
 
 def _find_reason(namespace: object, incarnations: dict[str, int]) -> str:
