@@ -104,7 +104,7 @@ async def test_no_command_prints_an_awkward_argument_raw(seed, tmp_path, monkeyp
         await run("namespace", "create", "default")
         # These would otherwise run until they are stopped.
         refusals = {"serve": ["--id=x"], "dev": [f"--port={replica.grpc_port}"], "run": ["--settle=x"]}
-        refusals["resize"] = [f"--to={address}"]
+        refusals |= {"resize": [f"--to={address}"], "agent": ["--advertise=127.0.0.1:1"]}
         for path, command in list_commands():
             parameters = [each for each in command.params if not isinstance(each.type, Addresses)]
             parameters = [each for each in parameters if not getattr(each, "is_flag", False)]
