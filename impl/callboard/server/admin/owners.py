@@ -6,7 +6,7 @@ from itertools import chain
 
 from callboard.core.state.owner_history import iter_owner_steps
 from callboard.core.state.shards import SHARD_TYPE, find_slot
-from callboard.core.state.slot_records import HostNamespace, LostSlots, OwnerCause, OwnerStep, describe_fault
+from callboard.core.state.slot_records import HostNamespace, LostSlots, OwnerCause, OwnerStep
 from callboard.protos.generated import admin_pb2
 from callboard.server.hosts.views import NAMES_SHOWN_MAX, find_type_problem
 
@@ -23,7 +23,7 @@ REASONS = {
     OwnerCause.REPLACED: "{former} restarted",
     OwnerCause.SHUTTING_DOWN: "{former} shut down",
     OwnerCause.DRAINED: "an operator drained {former}",
-    OwnerCause.FAULT: "the leader drained {former}: {fault}",
+    OwnerCause.FAULT: "{former} had a fault: {detail}",
     OwnerCause.RETURNED: "returned from {former}",
     OwnerCause.EVENED_OUT: "evened out from {former}",
     OwnerCause.KEYS: "balancing keys with {former}",
@@ -34,7 +34,7 @@ REASONS = {
 
 def describe_cause(cause: OwnerCause, former: str, detail: str) -> str:
     """Say in a few words why slots were taken from `former`, which may list several names."""
-    return REASONS[cause].format(former=former or "nobody", detail=detail, fault=describe_fault(detail))
+    return REASONS[cause].format(former=former or "nobody", detail=detail)
 
 
 def list_current_owners(namespace: HostNamespace, actor_type: str) -> list[str]:
