@@ -11,7 +11,6 @@ from callboard.host.common.errors import (
     BadCallError,
     CallError,
     NotServedError,
-    OutcomeUnknownError,
     RetryLaterError,
     StoreError,
     StoreLimitError,
@@ -21,8 +20,6 @@ from callboard.util.logs import get_logger
 log = get_logger(__name__)
 
 PAUSE_S, PAUSE_MAX_S = 0.1, 2.0
-UNANSWERED_BEFORE_WARNING = 2
-"""A lost host can leave one attempt unanswered."""
 
 
 def is_final(error: BaseException) -> bool:
@@ -70,7 +67,7 @@ async def resubscribe[Result](subscribe: Callable[[], AsyncGenerator[Result]]) -
         raise TypeError(
             f"resubscribe takes a function, as in resubscribe(lambda: chat.follow(0)): got {subscribe!r:.80}"
         )
-    loop, pause_s, unanswered = asyncio.get_running_loop(), PAUSE_S, 0
+    loop, pause_s = asyncio.get_running_loop(), PAUSE_S
     while True:
         first_result_s = None
         try:
@@ -83,13 +80,6 @@ async def resubscribe[Result](subscribe: Callable[[], AsyncGenerator[Result]]) -
             if is_final(error) or (isinstance(error, NotServedError) and str(error) == CLOSED):
                 raise
             log.info("subscribing again", error=str(error))
-            # A method that waits before its first result times out forever, and misses the changes during each pause.
-            unanswered = unanswered + 1 if first_result_s is None and isinstance(error, OutcomeUnknownError) else 0
-            if unanswered == UNANSWERED_BEFORE_WARNING:
-                log.warning(
-                    "a subscription keeps ending without a result; its method must yield one before it waits",
-                    error=str(error),
-                )
         else:
             return
         # A result alone is no recovery, because a method may fail after the first one each time.

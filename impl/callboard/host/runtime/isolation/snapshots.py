@@ -53,9 +53,9 @@ class Snapshot:
     """A check has found a change."""
 
     @classmethod
-    def take(cls, attribute: PersistentAttribute) -> Snapshot:
-        """Decode the latest savepoint again."""
-        declared, source = attribute.declared, attribute.latest
+    def take(cls, attribute: PersistentAttribute, source: bytes | None) -> Snapshot:
+        """Decode a savepoint again."""
+        declared = attribute.declared
         value = declared.decode(source)
         unknown = declared.find_unknown_fields(value, source) or None
         if declared.may_be_immutable and is_immutable(value):

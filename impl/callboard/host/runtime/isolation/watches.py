@@ -128,8 +128,8 @@ class TaskWatch(Watch):
 
     @override
     def begin_step(self) -> None:
-        if (owner := self._scope.parent or self._scope).is_open:
-            self._watches.announce_step(owner)
+        if self._scope.is_open:
+            self._watches.announce_step(self._scope)
             return
         if (work := self._library_work) is not None:
             self._library_work, state = None, self._watches.attribute
@@ -139,7 +139,7 @@ class TaskWatch(Watch):
 
     @override
     def end_step(self) -> None:
-        if self.is_harmless or (self._scope.parent or self._scope).is_open:
+        if self.is_harmless or self._scope.is_open:
             return
         readers, task = self._get_readers(), self.task or asyncio.current_task()
         if self._has_written():

@@ -71,6 +71,7 @@ class FunctionRunner:
             activation.loop.call_later(START_MS / 1000, self._starts.release)
         task = self.running[activation] = activation.actor.context.start_task(self._call(activation, definition))
         task.add_done_callback(lambda _: self.running.pop(activation))
+        await activation.actor.context.save_state()  # it stores nothing, but lets the task begin
         await self._hold(activation, task, definition.grace_ms)
         if not task.cancelled() and (error := task.result()) is not None:
             raise error

@@ -112,19 +112,19 @@ class PipelinedCommitter(Committer):
     # -- entries
 
     @override
-    async def read_entries(self, wanted: EntryRange, writer: Scope | None) -> dict[bytes, bytes]:
+    async def read_entries(self, wanted: EntryRange, scope: Scope | None) -> dict[bytes, bytes]:
         found = None
         if self.cache is not None and self._version is not None and not (self.is_broken or self.is_deleted):
-            found = await self._read_beside_commits(self.cache, wanted, writer)
-        return await super().read_entries(wanted, writer) if found is None else found
+            found = await self._read_beside_commits(self.cache, wanted, scope)
+        return await super().read_entries(wanted, scope) if found is None else found
 
     # @spec: tla/stores/PipelinedTurns.tla::Learn
     async def _read_beside_commits(
-        self, cache: EntryCache, wanted: EntryRange, writer: Scope | None
+        self, cache: EntryCache, wanted: EntryRange, scope: Scope | None
     ) -> dict[bytes, bytes] | None:
         """Like `read_entries`, without the lock. Returns None if the read must be repeated under the lock."""
         store, key = cast("EntryStore", self.get_store()), wanted.first
-        changes = self._list_entry_changes(wanted, writer)
+        changes = self._list_entry_changes(wanted, scope)
         if wanted.is_single and (changes or key in cache):
             return wanted.apply({}, changes or {key: cache.get(key)})
         if not (self._has_state or (self._version and is_reserved(key))):
@@ -141,7 +141,7 @@ class PipelinedCommitter(Committer):
         if self.is_broken or self.is_deleted or not oldest <= version <= self._get_version():
             return None
         committed = wanted.select_changes(since)
-        changes = committed | self._list_entry_changes(wanted, writer)
+        changes = committed | self._list_entry_changes(wanted, scope)
         if not wanted.is_single:
             return wanted.apply(stored, changes) if wanted.is_complete(changes) else None
         if not committed:
