@@ -10,6 +10,7 @@ from callboard.host.common.errors import (
     ActorFailedError,
     BadCallError,
     CallError,
+    NoSuchActorError,
     NotServedError,
     RetryLaterError,
     StoreError,
@@ -44,8 +45,9 @@ def is_final(error: BaseException) -> bool:
 async def resubscribe[Result](subscribe: Callable[[], AsyncGenerator[Result]]) -> AsyncGenerator[Result]:
     """Read a subscription through moves, crashes, overload and store outages. Provisional.
 
-    After such a failure, this pauses for 0.1 to 2 seconds and subscribes again, for as long as it takes. It ends when
-    the method returns. If only the latest result matters, use `Client.watch` instead.
+    After such a failure, this pauses for 0.1 to 2 seconds and subscribes again, for as long as it takes. It does the same
+    after a `NoSuchActorError`, and so waits for the actor. It ends when the method returns. If only the latest result
+    matters, use `Client.watch` instead.
 
     Example:
         ```python
@@ -76,6 +78,8 @@ async def resubscribe[Result](subscribe: Callable[[], AsyncGenerator[Result]]) -
                     if first_result_s is None:
                         first_result_s = loop.time()
                     yield result
+        except NoSuchActorError:
+            pass  # it is no failure to wait for an actor's first change
         except CallError as error:
             if is_final(error) or (isinstance(error, NotServedError) and str(error) == CLOSED):
                 raise
