@@ -45,9 +45,9 @@ def is_final(error: BaseException) -> bool:
 async def resubscribe[Result](subscribe: Callable[[], AsyncGenerator[Result]]) -> AsyncGenerator[Result]:
     """Read a subscription through moves, crashes, overload and store outages. Provisional.
 
-    After such a failure, this pauses for 0.1 to 2 seconds and subscribes again, for as long as it takes. It does the same
-    after a `NoSuchActorError`, and so waits for the actor. It ends when the method returns. If only the latest result
-    matters, use `Client.watch` instead.
+    After such a failure, this pauses for 0.1 to 2 seconds and subscribes again, for as long as it takes. It does the
+    same after a `NoSuchActorError`, and so waits for the actor. It ends when the method returns. If only the latest
+    result matters, use `Client.watch` instead.
 
     Example:
         ```python

@@ -1,10 +1,21 @@
 """One run of code that can run twice: an idempotent or read-only method, a message's method or a reminder's handler.
 
 One rule applies to it, and to the asyncio tasks and threads that it starts, even once it has ended. Each call needs a
-key, `idempotency_key=None` or a read-only callee, and a message or reminder saves early only if it says that it resumes.
+key, `idempotency_key=None` or a read-only callee, and a message or reminder saves early only with `resumes=True`.
+
+A stored exception would fail each later attempt in the same way. So it comes with a *ticket*, with which the attempt
+after the one that it has failed runs the called method again (tla/stores/RetriedTurns.tla).
 """
 
-from attrs import define
+from collections.abc import Iterator, Sequence
+from itertools import islice
+
+from attrs import define, field
+
+from callboard.host.common.errors import ActorFailedError
+
+TICKETS_MAX = 32
+"""If an attempt fails with more stored exceptions, the others wait for a later attempt."""
 
 
 @define(eq=False)
@@ -13,3 +24,24 @@ class Attempt:
 
     is_delivery: bool = False
     """It is a message's or a reminder's, so it runs again even after it has saved."""
+    tickets: Sequence[bytes] = ()
+    """Those of the exceptions with which the previous attempt has failed."""
+    derived_keys: set[str] = field(init=False, factory=set)
+    """Only their exceptions are run again. Any other key may be shared with a caller that has accepted its answer."""
+
+
+def list_tickets(error: BaseException) -> list[bytes]:
+    """Return the tickets of the stored exceptions that an attempt has raised, alone, in a group or as a cause."""
+    return list(islice(_find_tickets(error, set()), TICKETS_MAX))
+
+
+def _find_tickets(error: BaseException | None, seen: set[int]) -> Iterator[bytes]:
+    if error is None or id(error) in seen:
+        return
+    seen.add(id(error))
+    if isinstance(error, ActorFailedError):  # its causes are copies from another actor
+        if ticket := error._ticket:  # noqa: SLF001
+            yield ticket
+        return
+    for each in error.exceptions if isinstance(error, BaseExceptionGroup) else (error.__cause__,):
+        yield from _find_tickets(each, seen)
