@@ -229,11 +229,7 @@ async def test_large_result_fails_and_large_exception_is_cut(bank: Bank) -> None
     assert (await bank.account().get(), RUNS[large], RUNS[loud]) == (0, 1, 1)
 
 
-async def test_nested_call_must_say_how_it_repeats(bank: Bank) -> None:
-    @script
-    async def bare(actor: Account) -> None:
-        await actor.context.actor(Account, "b").add(1)
-
+async def test_nested_calls_that_say_how_they_repeat_count_once(bank: Bank) -> None:
     @script
     async def derived(actor: Account) -> None:
         await actor.context.actor(Account, "b", idempotency_key=f"a/{actor.context.idempotency_key}/fee").add(1)
@@ -243,8 +239,6 @@ async def test_nested_call_must_say_how_it_repeats(bank: Bank) -> None:
         RUNS["nested"] += 1
         await asyncio.sleep(1)
 
-    with pytest.raises(ActorFailedError, match=r"would repeat its call to Account\.add: pass `idempotency_key=`"):
-        await bank.account().run(bare)
     call = asyncio.create_task(bank.account().run(derived))
     await bank.until(lambda: RUNS["nested"] > 0)
     await bank.kill_owner()

@@ -162,8 +162,8 @@ async def test_key_survives_a_hook_that_replaces_the_due_reminder(monkeypatch: p
 @pytest.mark.parametrize("route", ROUTES)
 async def test_other_turns_do_not_see_the_key(route: str) -> None:
     async def work(job: Job) -> None:
-        await job.context.actor(Account, "ann").call_back()  # a plain method needs no key
-        await job.context.start_task(job.look("a background task"))
+        await job.context.actor(Account, "ann", idempotency_key=None).call_back()
+        job.context.start_task(job.look("a background task"))
         job.context.start_timer("timer", lambda: job.look("a timer"), due_ms=0)
         await asyncio.gather(job.look("its own task"))
 
@@ -260,7 +260,7 @@ async def test_changed_arguments_and_interrupted_methods_stay_blocked() -> None:
 
 @pytest.mark.slow
 async def test_exception_is_not_renewed() -> None:
-    async with Office(lambda job: job.account().pay(1)) as office:
+    async with Office(lambda job: job.context.actor(Account, "ann", idempotency_key="not derived").pay(1)) as office:
         Account.is_broken = True
         await office.start("reminder")
         await office.advance(60_000)

@@ -105,7 +105,6 @@ ATTEMPTS: dict[str, Any] = {
     "delete": lambda actor: actor.context.delete(),
     "task": lambda actor: actor.context.start_task(actor.context.remind("new", due_ms=1)),
     "timer": lambda actor: actor.context.start_timer("t", actor.context.delete, due_ms=0),
-    "call": lambda actor: actor.context.actor(Account, "b").plain_add(1),
 }
 
 

@@ -29,7 +29,7 @@ class Ledger(Actor):
 
     async def save(self) -> None:
         total = self.total = self.total + 1
-        await self.context.save_state()
+        await self.context.save_state(resumes=True)
         OneHost.current.saved = max(OneHost.current.saved, total)
 
     async def attempt(self, operation: str) -> None:

@@ -126,7 +126,7 @@ class RawBookkeeper(Actor):
         if step.startswith("write"):
             change = self.audit.add(run, f"change {next(NUMBERS)}")
             self.audit.save(run)
-            await self.context.save_bytes(change.encode())
+            await self.context.save_bytes(change.encode(), resumes=True)
 
     async def save(self, run: Method) -> None:
         await self.context.load_bytes()
@@ -144,7 +144,8 @@ class RawBookkeeper(Actor):
 
     async def call_self(self, steps: list[Step]) -> None:
         with suppress(CallError, RuntimeError):  # the method that has started this call may have failed since
-            made = await self.context.actor(type(self), self.context.actor_id).run(self.scripts.add(steps))
+            own = self.context.actor(type(self), self.context.actor_id, idempotency_key=None)
+            made = await own.run(self.scripts.add(steps))
             self.audit.acknowledge(made)
 
     async def remind(self, run: Method, name: str, due_ms: int, handler: Handler, times: int) -> None:
@@ -357,7 +358,7 @@ class Bookkeeper(RawBookkeeper):
 
     async def save(self, run: Method) -> None:
         self.audit.save(run)
-        await self.context.save_state()
+        await self.context.save_state(resumes=True)
 
     def finish(self, run: Method, name: str) -> None:
         if name not in self.audit.history.unlisted:

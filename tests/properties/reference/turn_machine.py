@@ -123,7 +123,7 @@ class Scripted(Actor):
                 model.save(own)
                 own.clear()
                 try:
-                    await self.context.save_state()
+                    await self.context.save_state(resumes=True)
                 except StoreError:
                     model.settle(acknowledged=False)
                     if "try" not in step:

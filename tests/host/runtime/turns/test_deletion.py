@@ -97,7 +97,7 @@ class Session(Actor):
 
     @method
     async def expire(self, saves: bool) -> None:
-        await self.context.actor(Session, self.context.actor_id).delete(saves)
+        await self.context.actor(Session, self.context.actor_id, idempotency_key=None).delete(saves)
 
     @method
     async def delete(self, saves: bool) -> None:

@@ -49,10 +49,10 @@ class Shop(Actor):
                 case "sleep":
                     await asyncio.sleep(0.05)
                 case "save":
-                    await self.context.save_state()
+                    await self.context.save_state(resumes=True)
                 case "save-and-wait":
                     try:
-                        await self.context.save_state()
+                        await self.context.save_state(resumes=True)
                     finally:
                         await asyncio.sleep(0.05)
                 case "save-in-parallel":
