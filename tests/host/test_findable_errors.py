@@ -55,7 +55,7 @@ class Job(Actor):
                 raise RetryLaterError("the provider is down") from ConnectionError("refused")
             case "nested":
                 async with asyncio.TaskGroup() as group:
-                    group.create_task(self.context.actor(Job, "other").work("declined"))
+                    group.create_task(self.context.actor(Job, "other", idempotency_key=None).work("declined"))
 
     async def on_reminder(self, name: str, payload: bytes) -> None:
         await self.work(name)

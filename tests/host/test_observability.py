@@ -134,7 +134,9 @@ async def test_tracing_baggage_is_propagated_through_calls() -> None:
             if hops:
                 self.context.start_timer("later", self.forward, due_ms=1000)
                 await self.context.actor(Relay, "inner").forward(hops - 1)
-                await self.context.start_task(self.forward())
+                task = self.context.start_task(self.forward())
+                await self.context.save_state()
+                await task
 
     async with ActorTestCluster(actors=[Relay]) as cluster:
         for request in ("first", "second"):

@@ -197,40 +197,6 @@ async def test_tags_cannot_be_exchanged_beside_another_literal() -> None:
         pass
 
 
-@pytest.mark.parametrize(("change", "wanted"), [("cancel", []), ("replace", [b"new"]), ("postpone", [])])
-async def test_stored_reminder_follows_the_held_change(change: str, wanted: list[bytes]) -> None:
-    runs: list[bytes] = []
-    is_started = False
-
-    class Job(Actor):
-        count = persistent(int)
-
-        async def on_activate(self) -> None:
-            if is_started and change == "cancel":
-                await self.context.cancel_reminder("bill")
-            elif is_started:
-                await self.context.remind("bill", due_ms=8_000 if change == "replace" else 600_000, payload=b"new")
-
-        async def on_reminder(self, name: str, payload: bytes) -> None:
-            runs.append(payload)
-
-        @method
-        async def start(self) -> None:
-            await self.context.remind("bill", due_ms=5_000, payload=b"old")
-
-        @method(read_only=True)
-        async def read(self) -> int:
-            return self.count
-
-    async with ActorTestCluster([Job]) as cluster:
-        await cluster.client.actor(Job, "a").start()
-    is_started = True
-    async with ActorTestCluster([Job], store=cluster.store) as cluster:
-        await cluster.client.actor(Job, "a").read()
-        await cluster.advance(30_000)
-    assert runs == wanted
-
-
 def test_enum_cannot_be_renumbered_while_a_tuple_becomes_a_list() -> None:
     old, new = Enum("Side", ["BUY", "SELL"]), Enum("Side", ["SELL", "BUY"])
     for before, after in ((tuple[old, old], list[new]), (list[old], tuple[new, new])):

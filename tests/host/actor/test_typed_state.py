@@ -488,7 +488,7 @@ async def test_task_can_call_its_actor_during_commit() -> None:
             await self.add(again=True)
 
     async def add_later() -> int:
-        return await cluster.client.actor(Counter, "a").add(again=False)
+        return await cluster.client.actor(Counter, "a", idempotency_key=None).add(again=False)
 
     tasks: list[asyncio.Task[int]] = []
     async with ActorTestCluster(actors=[Counter], store=SlowStore()) as cluster:

@@ -105,7 +105,12 @@ ATTEMPTS: dict[str, Any] = {
     "delete": lambda actor: actor.context.delete(),
     "task": lambda actor: actor.context.start_task(actor.context.remind("new", due_ms=1)),
     "timer": lambda actor: actor.context.start_timer("t", actor.context.delete, due_ms=0),
+    "timer of a task": lambda actor: actor.context.start_task(start_timer(actor)),
 }
+
+
+async def start_timer(actor: Account) -> None:
+    ATTEMPTS["timer"](actor)
 
 
 @pytest.mark.parametrize("attempt", ATTEMPTS)

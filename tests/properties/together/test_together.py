@@ -15,6 +15,7 @@ from tests.properties.together.plans import (
     Plan,
     Receiver,
     Route,
+    Saving,
     Shape,
     Trouble,
     draw_plan,
@@ -30,15 +31,41 @@ PLANS_MAX = 15
 DELIVERIES = {Route.CALL_FROM_MESSAGE, Route.CALL_FROM_REMINDER}
 
 
-def lacks_its_key(plan: Plan, deposit: Deposit) -> bool:
-    return plan.is_idempotent and deposit.route in DELIVERIES and deposit.keying is Keying.OMITTED
+def lacks_its_key(_plan: Plan, deposit: Deposit) -> bool:
+    return deposit.route in DELIVERIES and deposit.keying is Keying.OMITTED and not deposit.is_relayed
 
 
 def is_stored_message(plan: Plan, deposit: Deposit) -> bool:
     return deposit.route.sends and plan.receiver is not Receiver.RAW
 
 
+def is_stalled_by_exception(plan: Plan, deposit: Deposit) -> bool:
+    is_message = deposit.route is Route.CALL_FROM_MESSAGE
+    return is_message and has_own_key(plan, deposit) and deposit.trouble is Trouble.ACCOUNT_RAISES_ONCE
+
+
 SUSPECTS: dict[str, tuple[str, Suspect]] = {
+    "leftover_tasks_call_without_a_key": (
+        "UnsafeCodeIsRefused",
+        lambda _, each: each.route.origin is Origin.LEFTOVER and each.keying is Keying.OMITTED,
+    ),
+    "deliveries_save_blindly": (
+        "MessagesApplyOnce",
+        lambda plan, each: (
+            is_stored_message(plan, each) and each.saving is Saving.BLIND and each.trouble is Trouble.TELLER_FAILS_ONCE
+        ),
+    ),
+    "tasks_begin_before_their_turn_is_stored": (
+        "TasksBeginOnce",
+        lambda _, each: each.route.origin is Origin.TASK and each.trouble is Trouble.TELLER_FAILS_ONCE,
+    ),
+    "tickets_are_dropped": ("MessagesArrive", is_stalled_by_exception),
+    "nested_tickets_are_dropped": (
+        "MessagesArrive",
+        lambda plan, each: is_stalled_by_exception(plan, each) and each.is_relayed,
+    ),
+    "reads_show_generated_defaults": ("SeenIsStored", lambda plan, _: plan.events == {Event.NOTHING}),
+    "delayed_messages_revive_their_sender": ("DeletionIsFinal", lambda plan, _: plan.events == {Event.NOTHING}),
     "deliveries_call_without_a_key": (
         "CallsApplyOnce",
         lambda plan, each: lacks_its_key(plan, each) and Event.TELLER_CRASH in plan.events,
@@ -127,7 +154,7 @@ def test_violation_names_its_rule_and_a_shrunk_plan() -> None:
     with inject_bug(BUGS["refusals_are_not_reported"]), pytest.raises(PropertyViolation) as raised:
         walk_together(list_seeds(lacks_its_key)[0])
     first, rule, _, _, deposit, event = str(raised.value).splitlines()
-    assert first.startswith("UnsafeCodeIsRefused: no caller saw")
+    assert first.startswith("UnsafeCodeIsRefused: the host has refused")
     assert RULES["UnsafeCodeIsRefused"] in rule
     assert "key omitted, trouble none" in deposit
     assert event.endswith("ms: nothing")

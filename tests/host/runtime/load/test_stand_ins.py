@@ -26,6 +26,7 @@ class Cart(Actor):
     @method
     async def stuck(self) -> None:
         self.context.start_task(background())
+        await self.context.save_state()
         await self.helper()
 
     async def helper(self) -> None:
