@@ -128,7 +128,7 @@ class Customer(Actor):
         for _ in range(widths[0] if widths else 0):
             await self.context.send(Customer, other).bounce(self.context.actor_id, widths[1:])
         if widths == [1100]:  # this commit does not complete the message, and must be exempt too
-            await self.context.save_state()
+            await self.context.save_state(resumes=True)
 
     @method
     async def identify(self) -> str:
