@@ -187,7 +187,7 @@ async def test_a_sender_answers_while_its_receiver_is_down() -> None:
         with pytest.raises(SaveFailedError, match="more than 1000 undelivered") as at_commit:
             await alice.order("milk", [0] * 851)
         assert await alice.identify() == activation, "the limit must not end its timers and subscriptions"
-        with pytest.raises(ActorFailedError, match="more than 1000 undelivered") as at_send:
+        with pytest.raises(ActorFailedError, match="more than 1000 messages in one commit") as at_send:
             await alice.order("milk", [0] * 1001)
         assert type(at_commit.value.__cause__) is type(at_send.value.__cause__) is MessageLimitError
         assert await alice.order("tea", [150]) == 151

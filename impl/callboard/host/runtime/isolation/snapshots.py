@@ -1,8 +1,9 @@
 """The copies of the state that readers get, and the checks that find their changes and the code that has made them.
 
-No change of a snapshot is stored, so its author must not get a result. That need not be the snapshot's own reader: any
-code can reach it through an attribute or a cache. So the snapshots are encoded before each result, and whenever other
-code takes over. A change then belongs to the *suspects*, which have run since the previous check.
+A change of a snapshot is never stored, so the code that has made the change must fail. That code need not be the
+snapshot's own reader, because any code can reach a snapshot through an attribute or a cache. So the snapshots are
+encoded before each result, and whenever another reader or the writer resumes. If an encoding differs, the *suspects*
+are blamed: the readers, or the writer, that have run since the previous check.
 """
 
 from collections.abc import Callable

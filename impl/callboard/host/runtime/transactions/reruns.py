@@ -31,8 +31,8 @@ class Reruns:
     )
     """By actor and idempotency key, with the time of the failure, oldest first."""
 
-    # @spec: tla/stores/RetriedTurns.tla::Raise
     @mark(Mark.CALLS_ACTOR)
+    # @spec: tla/stores/RetriedTurns.tla::Raise
     async def run_attempt(self, turn: Turn, key: str, handle: Callable[[], Awaitable[None]]) -> None:
         """Run a message's method or a reminder's handler, whose attempts all have this idempotency key."""
         turn.idempotency_key = key
