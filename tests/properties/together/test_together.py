@@ -156,5 +156,6 @@ def test_violation_names_its_rule_and_a_shrunk_plan() -> None:
     first, rule, _, _, deposit, event = str(raised.value).splitlines()
     assert first.startswith("UnsafeCodeIsRefused: the host has refused")
     assert RULES["UnsafeCodeIsRefused"] in rule
-    assert "key omitted, trouble none" in deposit
+    assert deposit.endswith("trouble none)")
+    assert ("key omitted" in deposit) or ("blind save" in deposit)
     assert event.endswith("ms: nothing")

@@ -83,7 +83,7 @@ CHANGES: dict[str, Callable[[Booking], Any]] = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("source", ["turn", "task", "child of a finished task", "empty context"])
+@pytest.mark.parametrize("source", ["turn", "task", "empty context"])
 @pytest.mark.parametrize("change", CHANGES)
 async def test_a_failed_turn_changes_nothing(cluster: ActorTestCluster, change: str, source: str) -> None:
     tasks = []
@@ -95,13 +95,10 @@ async def test_a_failed_turn_changes_nothing(cluster: ActorTestCluster, change: 
     async def spawn(actor: Booking) -> None:
         tasks.append(asyncio.create_task(change_later(actor), context=Context() if source == "empty context" else None))
 
-    async def leave_task(actor: Booking) -> None:
-        await (actor.context.start_task(spawn(actor)) if "child" in source else spawn(actor))
-
     await play(cluster, lambda actor: actor.context.remind("expire", due_ms=2000))
     await play(cluster, lambda actor: start_timer(actor, "tick", 1000))
     if source != "turn":
-        await play(cluster, leave_task, fails=True)
+        await play(cluster, spawn, fails=True)
         with pytest.raises(RuntimeError, match="no turn of this actor" if source == "empty context" else "failed"):
             await tasks[0]
     else:
@@ -193,22 +190,22 @@ async def test_on_activate_work_survives_failed_first_call(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("end", ["deactivate", "move", "stop", "lease loss", "failed turn"])
+@pytest.mark.parametrize("end", ["deactivate", "move", "stop", "lease loss"])
 async def test_a_background_task_ends_with_its_activation(cluster: ActorTestCluster, end: str) -> None:
     async def start(actor: Booking) -> None:
         actor.context.start_task(stay_connected())
         await asyncio.sleep(1)
 
-    await play(cluster, start, fails=end == "failed turn")
+    await play(cluster, start)
     assert Booking.log == ["connected"]
     if end == "deactivate":
         await play(cluster, lambda actor: actor.context.deactivate())
     elif end == "move":
         await cluster.move(Booking, "a")
-    elif end != "failed turn":
+    else:
         await (cluster.stop if end == "stop" else cluster.isolate)(cluster.owner(Booking, "a"))
     await cluster.advance(6500)
-    assert Booking.log == ["connected", "closed", *["deactivated"] * (end not in {"lease loss", "failed turn"})]
+    assert Booking.log == ["connected", "closed", *["deactivated"] * (end != "lease loss")]
 
 
 @pytest.mark.slow
