@@ -15,6 +15,8 @@ TraceInit == Init
 \* A method that Drop has ended runs on, without any effect.
 Of(action) == IF Line.turn \in Running THEN action ELSE UNCHANGED vars
 
+Shows(view) == Read(view) /\ Line.found = view \cap (IF Line.of = "state" THEN State ELSE Entries)
+
 \* The actor cannot tell whether the host takes its savepoint. Later lines show that.
 Methods ==
     \/ Is("Begin") /\ Begin(Line.turn, Line.interleaves, Line.job)
@@ -22,7 +24,7 @@ Methods ==
     \/ Is("Save") /\ Of(Save(Line.turn) \/ Fail(Line.turn))
     \/ Is("Return") /\ Of(Return(Line.turn, Line.deletes) \/ (Line.may_fail /\ Fail(Line.turn)))
     \/ Is("Fail") /\ Of(Fail(Line.turn))
-    \/ Is("Read") /\ Read(Line.found \cup (Snapshot \ IF Line.of = "state" THEN State ELSE Entries))
+    \/ Is("Read") /\ Shows(IF Line.has_waited THEN StoredView ELSE Snapshot)
     \/ Is("Reply") /\ Reply(Line.shown)
 
 Holds(commit) ==

@@ -86,34 +86,22 @@ def _is_application_code(work: Any) -> bool:
     """Return False for callboard's own tasks, such as a connection's, which serve other turns as well."""
     # There is no frame if it has finished, or is neither a coroutine nor a step of an asynchronous generator.
     # A `WatchedCoroutine` around such a step lacks the attribute.
-    frame = getattr(work, "cr_frame", None) if type(work) in _KNOWN else getattr(find_generator(work), "ag_frame", None)
+    is_known = type(work) is CoroutineType or isinstance(work, CoroutineProxy)
+    frame = getattr(work, "cr_frame", None) if is_known else getattr(find_generator(work), "ag_frame", None)
     return frame is not None and not frame.f_globals.get("__name__", "").startswith("callboard.")
 
 
 def _watch(work: object) -> Any:
     """Return the `TaskWatch` for a coroutine that the running code starts, unless it has one or needs none."""
     scope = get_own_scope()
-    return scope.guard.watch_task(scope, work) if scope and not isinstance(work, WatchedCoroutine) else None
+    return scope.guard.watch_task(scope, work) if scope and not isinstance(work, CoroutineProxy) else None
 
 
-class WatchedCoroutine(Coroutine[Any, Any, Any]):
-    """A task's coroutine, with its steps watched. Debuggers see the frame and state of `work`."""
+class CoroutineProxy(Coroutine[Any, Any, Any]):
+    """Stands in for a task's coroutine. Debuggers, and the checks of this host, see the frame and state of `work`."""
 
-    def __init__(self, work: Work, watch: TaskWatch) -> None:
+    def __init__(self, work: Work) -> None:
         self._work = work
-        self.watch = watch
-
-    @override
-    @mark(Mark.CALLS_ACTOR)
-    def send(self, value: Any) -> Any:
-        return self._work.send(value) if self.watch.is_harmless else run_step(self, None, self._work.send, value)
-
-    @override
-    def throw(self, *arguments: Any) -> Any:
-        try:
-            return run_step(self, None, self._work.throw, *arguments)
-        finally:
-            del arguments  # as in `run_step`
 
     @override
     def close(self) -> None:
@@ -130,7 +118,24 @@ class WatchedCoroutine(Coroutine[Any, Any, Any]):
         return getattr(self._work, name)
 
 
-_KNOWN = (CoroutineType, WatchedCoroutine)
+class WatchedCoroutine(CoroutineProxy):
+    """A task's coroutine, with its steps watched."""
+
+    def __init__(self, work: Work, watch: TaskWatch) -> None:
+        super().__init__(work)
+        self.watch = watch
+
+    @override
+    @mark(Mark.CALLS_ACTOR)
+    def send(self, value: Any) -> Any:
+        return self._work.send(value) if self.watch.is_harmless else run_step(self, None, self._work.send, value)
+
+    @override
+    def throw(self, *arguments: Any) -> Any:
+        try:
+            return run_step(self, None, self._work.throw, *arguments)
+        finally:
+            del arguments  # as in `run_step`
 
 
 def find_stepped_task(callback: Any) -> Any:
