@@ -8,7 +8,7 @@ from callboard.agent.contract import OwnersReply, Poll, RequestError, format_ver
 from callboard.core.state import feature_levels
 from callboard.core.state.shards import SHARD_TYPE
 from callboard.protos import convert
-from tests.support.agents import AgentCluster
+from tests.support.agents import NAMESPACE, AgentCluster
 
 pytestmark = pytest.mark.virtual_time
 
@@ -77,10 +77,12 @@ async def test_the_death_of_the_command_frees_only_the_shards_of_its_descendants
     a.freeze()
     if is_descendant:
         a.shards = {}
-    cluster.processes["a"].call(a.agent.begin_leaving, "the command has exited")
     cluster.processes["a"].call(a.agent.record_death)
+    cluster.processes["a"].start(a.agent.leave("the command has exited"))
     waited_s = await cluster.until(lambda: len(b.serving) == 4)
-    assert waited_s < 0.3 if is_descendant else waited_s > 3
+    assert waited_s < 0.6 if is_descendant else waited_s > 3
+    steps = cluster.leader().replica.state.host_namespaces[NAMESPACE].owner_history.steps
+    assert {each.cause.name for each in steps[-1].losses} == {"CRASHED" if is_descendant else "SHUTTING_DOWN"}
 
 
 async def test_shards_keep_their_fences_through_an_outage_of_the_replicas():

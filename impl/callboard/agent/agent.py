@@ -78,15 +78,11 @@ class Agent:
         await self._failed.wait()
         return self.failure
 
-    def begin_leaving(self, reason: str) -> None:
-        """Begin to hand off all shards, and accept no further session. Idempotent."""
+    async def leave(self, reason: str) -> None:
+        """Hand off all shards while the service keeps polling, and accept no further session. Idempotent."""
         self._is_stopping = True
         if self.session is not None:
             self.session.end(reason)
-
-    async def leave(self, reason: str) -> None:
-        """Like `begin_leaving`, but wait until the agent has left. The service must keep polling meanwhile."""
-        self.begin_leaving(reason)
         if self._running is not None:
             await asyncio.wait((self._running,))
 

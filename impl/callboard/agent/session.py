@@ -37,6 +37,7 @@ RELEASING_HOLD_MS = 5
 LEAVE_TIMEOUT_MS = 20_000
 """How long the agent waits for its shards to move. After that, they move when its lease has expired."""
 ABSENT = "the service has stopped polling"
+DEAD = "the service has died"
 
 
 class ShardMeter:
@@ -121,7 +122,7 @@ class Session:
             serving.cancel()
             await asyncio.wait((serving,))
             if self._settings.hands_off and self.membership.has_started:
-                await self.membership.leave(LEAVE_TIMEOUT_MS)
+                await self.membership.leave(LEAVE_TIMEOUT_MS, has_crashed=self.end_reason == DEAD)
             if not serving.cancelled():
                 serving.result()
         finally:
@@ -154,14 +155,15 @@ class Session:
         """Begin to hand off all shards, and to leave. Idempotent."""
         if not self.end_reason:
             self.end_reason = reason
-            write_log = log.warning if reason == ABSENT else log.info
+            write_log = log.warning if reason in {ABSENT, DEAD} else log.info
             write_log("leaving" if self._settings.hands_off else "stopping without a handoff", reason=reason)
             self._ending.set()
 
     def record_death(self) -> None:
-        """Note that all descendants of the agent are dead. If the service was one of them, free its shards."""
+        """Note that all descendants of the agent are dead. If the service was one of them, free its shards, and end."""
         if self.is_descendant:
             self.lending.void()
+            self.end(DEAD)
             self._settle()
 
     # -- polls -------------------------------------------------------------------------------------------

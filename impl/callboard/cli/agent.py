@@ -233,7 +233,6 @@ class _Process:
         finally:
             stopping.cancel()
         if (session := agent.session) is not None and agent.settings.hands_off:
-            agent.begin_leaving("the command has exited")  # the table changes during the pause
             await asyncio.sleep(self.settle_ms / 1000)
             agent.record_death()
             if not session.is_descendant:

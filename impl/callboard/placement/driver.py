@@ -136,7 +136,7 @@ class HostRunner:
         self._changes = ChangeNotifier()
         self.timer = TickTimer(self._tick)
         self._late_timers = StallDetector(self._system)
-        self._is_for_dead_host = departed_hello is not None
+        self._has_crashed = departed_hello is not None
         self.no_contact = ""
         """Why the last stream ended. Cleared when contact is restored."""
         self._stream_task: asyncio.Task[Disconnected] | None = None
@@ -181,18 +181,20 @@ class HostRunner:
             raise HostRefusedError(self.connection.over.reason)
         self.store.start_polling()
 
-    async def leave(self, timeout_ms: int) -> bool:
+    async def leave(self, timeout_ms: int, *, has_crashed: bool = False) -> bool:
         """Let turns finish, release all slots, and deregister.
 
         Turns still running after `timeout_ms` or `skip_drain` are cancelled. The wait for the leader's confirmation is
         limited to DEREGISTER_TIMEOUT_MS, and skipped if every replica refuses connections.
+        With `has_crashed`, operators see the host as lost.
 
         Returns:
             Whether all turns finished without being cancelled.
         """
         self._report_load()  # notes the turns since the last renewal
         await self.store.prepare_to_leave()
-        self.handle(LeaveRequested("the application stops"))
+        self._has_crashed = has_crashed
+        self.handle(LeaveRequested("the application stops", has_crashed))
         await self._wait_until(lambda: self._skips_drain or self._is_over(), timeout_ms)
         done = self._is_over()
         if not done:
@@ -325,7 +327,7 @@ class HostRunner:
         else:
             messages = [convert.encode_host_message(effect)]
             if isinstance(effect, SendDeregistration):
-                messages[0].deregistration.has_crashed = self._is_for_dead_host
+                messages[0].deregistration.has_crashed = self._has_crashed
             elif isinstance(effect, SendHello):
                 hello = messages[0].hello
                 hello.addresses_given = self.connection.replicas.given_count

@@ -141,9 +141,9 @@ class Membership:
         self._over = self._over or stopped
         self._ended.set()
 
-    async def leave(self, timeout_ms: int) -> bool:
+    async def leave(self, timeout_ms: int, *, has_crashed: bool = False) -> bool:
         """Release all slots and deregister. Returns whether all turns ended within `timeout_ms`."""
-        done = await self.runner.leave(timeout_ms)
+        done = await self.runner.leave(timeout_ms, has_crashed=has_crashed)
         if self.runner.connection.over is not None:
             self._end(self.runner.connection.over)
         return done
