@@ -165,7 +165,7 @@ class Rehearsal(LoadTest):
                 await self._expect_release(is_earlier=False)
             async with self.step("accept an agent", FAILING_WORK_ALERTS):
                 await agent_check.expect_shards(self.cluster.addresses, self.directory)
-                await self._run_cli("namespace", "delete", agent_check.NAMESPACE, "--yes", self.addresses)
+                await self._run_cli("namespace", "delete", agent_check.NAMESPACE, self.addresses)
 
         async def arrived() -> bool:
             await asyncio.sleep(1)
