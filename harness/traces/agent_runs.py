@@ -125,7 +125,7 @@ class _Observer:
 
         return observed
 
-    def _add(self, event: str, process: Process | None = None, **fields: object) -> None:
+    def _add(self, event: str, process: Process | None = None, /, **fields: object) -> None:
         process = process or current_process()
         assert process is not None
         machine, now_ms = process.name.partition("/")[0], process._loop.now_ms  # noqa: SLF001
