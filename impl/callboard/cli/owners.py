@@ -90,7 +90,7 @@ def owners(
     if names and names[0].isdecimal() and _has_shards(namespace, admin):
         names = (SHARD_TYPE, *names)
     request = admin_pb2.ListOwnersRequest(
-        namespace=namespace, actor_type=names[0] if names else "", actor_ids=names[1:], at_s=at_s, history=history
+        namespace=namespace, actor_type=names[0] if names else "", actor_ids=names[1:], at_s=at_s or 0, history=history
     )
     reply, unconfirmed = read_linearizable(lambda linearizable: admin.list_owners(request, linearizable=linearizable))
     if at_s and not reply.owners[0].HasField("host"):
