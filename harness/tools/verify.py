@@ -87,6 +87,7 @@ def plan_parts(size: str, jobs: int) -> list[Part]:
         sized("harness.benchmarks.overload", "--bottleneck cpu --load 2 --seconds 1"),
         sized("harness.benchmarks.interfaces", "--rounds 1 --seconds 0 100B 1-for-1"),
         sized("harness.benchmarks.slots", "--hosts 10 --types 1 --repeated 1"),
+        sized("harness.benchmarks.shards", "--runs 1 --event stop"),
         sized("harness.benchmarks.polls", "--size 12 2 2 --seconds 1"),
         sized("harness.benchmarks.engines", "--failovers 1 --seconds 0.2"),
         sized("harness.benchmarks.hosts", "--hosts 4 --seconds 5 --crashes 1", "--hosts 1000 --lease 12s --churn 0.2"),
