@@ -9,12 +9,11 @@ import pytest
 from attrs import evolve
 
 from callboard.core.hosts.messages import NO_INCARNATION, Gone
-from callboard.core.state.versions import Policy
 from harness.checkers.violation import PropertyViolation
 from harness.seeded_bugs import BUGS
+from tests.properties.schedules.hosts import walk_eventual
 from tests.support.protocol.checks import check_healed
 from tests.support.protocol.network import ProtocolNetwork
-from tests.support.protocol.parts import SETTINGS
 from tests.support.protocol.walk import walk
 
 WALK_STEPS = 120
@@ -33,13 +32,9 @@ def test_walks_cover_grants_rejoins_and_retention() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("max_isolation_ms", [0, 2000])
-def test_eventual_policy_recovers_from_random_faults(max_isolation_ms: int) -> None:
-    times = evolve(SETTINGS, max_isolation_ms=max_isolation_ms)
-    for seed in range(40):
-        network = ProtocolNetwork(Random(seed), Policy.EVENTUAL, times)
-        walk(network, seed, WALK_STEPS)
-        check_healed(network)
+def test_eventual_policy_recovers_from_random_faults() -> None:
+    for seed in range(80):
+        walk_eventual(seed)
 
 
 def test_checker_detects_false_removal_notice() -> None:
