@@ -73,11 +73,17 @@ def _choose_machine(bug: str) -> str:
 def format_counterexample(batch: Batch) -> str:
     """Return the steps and the finding for a terminal. Steps break only after commas, so that they remain Python."""
     wrapper, lines = textwrap.TextWrapper(WIDTH, break_long_words=False, break_on_hyphens=False), []
-    for step in "\n".join([*batch.steps, *batch.final_steps]).splitlines():
-        wrapper.subsequent_indent = "#       " if step.startswith("#") else "    "
+    steps = "\n".join([*batch.steps, *batch.final_steps]).splitlines()
+    if batch.limits:
+        lines += ["from tests.properties.limits import use_limits", "with use_limits({"]
+        lines += [*(f'    "{name}": {value},' for name, value in batch.limits.items()), "}):"]
+        wrapper.initial_indent = "    "
+    for step in steps:
+        wrapper.subsequent_indent = wrapper.initial_indent + ("#       " if step.startswith("#") else "    ")
         protected = UNBREAKABLE.sub(lambda found: found[0].replace(" ", "\0"), step)
         lines.append(wrapper.fill(protected).replace("\0", " "))
     lines.append("")
+    wrapper.initial_indent = ""
     for line in batch.failure.splitlines():
         wrapper.subsequent_indent = " " * (len(line) - len(line.lstrip()) + 2)
         lines.append(wrapper.fill(line))

@@ -14,3 +14,12 @@ def test_counterexample_fits_80_columns_and_its_steps_remain_python() -> None:
     assert max(map(len, text.splitlines())) <= 80
     assert ast.dump(ast.parse(steps)) == ast.dump(ast.parse(step))
     assert finding.split() == failure.split()
+
+
+def test_counterexample_runs_under_its_own_limits() -> None:
+    limits = {"host.runtime.transactions.pipelined_committer.FOUND_MAX": 2}
+    steps = ["from callboard.host.runtime.transactions.pipelined_committer import FOUND_MAX"]
+    text = format_counterexample(Batch(steps=steps, limits=limits, failure="SeenIsStored: a value was lost"))
+    names: dict[str, object] = {}
+    exec(text.partition("\n\n")[0], names)  # noqa: S102
+    assert names["FOUND_MAX"] == 2

@@ -11,9 +11,10 @@ import pytest
 from callboard.host import MemoryStore, PostgresStore, SqliteStore, StateStore
 from harness.checkers.violation import PropertyViolation
 from harness.seeded_bugs import BUGS, inject_bug
+from tests.properties.limits import draw_limits, use_limits
 from tests.properties.reference.faulty_link import InstantStore
 from tests.properties.traffic.plans import Plan, draw_bursts, draw_messages, draw_overload, draw_receipts
-from tests.properties.traffic.walk import check_plan, run_plan
+from tests.properties.traffic.walk import check_plan, find_seed
 
 pytestmark = pytest.mark.slow
 
@@ -24,7 +25,6 @@ DRAWS: dict[str, Callable[[Random], Plan]] = {
     "overload": draw_overload,
 }
 """By the name of their search."""
-PLANS_MAX = 200
 
 
 @pytest.mark.parametrize("kind", ["memory", "sqlite", "postgres"])
@@ -34,9 +34,10 @@ def test_keys_entries_and_messages_count_once(kind: str, request: pytest.Fixture
         real = PostgresStore(request.getfixturevalue("database_server").new_database(), timeout_ms=60_000)
     exercised = Counter[str]()
     with nullcontext(real) if kind == "memory" else InstantStore(real) as store:
-        for draw in DRAWS.values():
+        for search, draw in DRAWS.items():
             for seed in range(8 if kind == "memory" else 2):
-                exercised += check_plan(draw(Random(seed)), store)
+                with use_limits(draw_limits(search, seed)):
+                    exercised += check_plan(draw(Random(seed)), store)
     assert {"shared commits", "messages", "repeated answers", "cleanups", "BusyError"} <= exercised.keys()
 
 
@@ -66,15 +67,16 @@ def case(search: str, bug: str, rule: str) -> object:
 )
 def test_seeded_bug_is_found(search: str, bug: str, rule: str) -> None:
     with inject_bug(BUGS[bug]):
-        plans = (DRAWS[search](Random(seed)) for seed in range(PLANS_MAX))
-        assert any(each.name == rule for plan in plans for each in run_plan(plan).violations)
+        assert find_seed(search, DRAWS[search], rule) is not None
 
 
 @pytest.mark.catches("sweep_trusts_the_last_row")
 def test_violation_names_its_rule_and_a_shrunk_plan() -> None:
     with inject_bug(BUGS["sweep_trusts_the_last_row"]):
-        plans = (draw_receipts(Random(seed)) for seed in range(PLANS_MAX))
-        plan = next(each for each in plans if run_plan(each).violations)
-        with pytest.raises(PropertyViolation, match=r"^CallsApplyOnce: ") as raised:
-            check_plan(plan)
+        seed = find_seed("receipts", draw_receipts, "CallsApplyOnce")
+        assert seed is not None
+        with use_limits(draw_limits("receipts", seed)):
+            plan = draw_receipts(Random(seed))
+            with pytest.raises(PropertyViolation, match=r"^CallsApplyOnce: ") as raised:
+                check_plan(plan)
     assert 2 <= str(raised.value).count("number=") < len(plan.list_requests())

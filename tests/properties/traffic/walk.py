@@ -3,10 +3,9 @@
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from random import Random
 from typing import Any, cast
-from unittest.mock import patch
 
 from attrs import evolve
 
@@ -17,6 +16,7 @@ from callboard.testing import ActorTestCluster, run
 from callboard.testing.cluster import NAMESPACE
 from callboard.testing.fault_mix import CLIENT
 from harness.checkers.violation import PropertyViolation
+from tests.properties.limits import draw_limits, use_limits
 from tests.properties.reference.faulty_link import FaultyLink
 from tests.properties.reference.ledger import SLOT_BITS, choose_id
 from tests.properties.traffic.audit import KEYED, Audit, read_time_ms
@@ -34,6 +34,7 @@ from tests.properties.traffic.plans import (
 )
 
 JOURNALS = 4
+SEEDS_MAX = 300
 REPEAT_TIMEOUT_MS = 30_000
 DELIVERY_MS = 30 * MINUTE_MS
 """How long messages may take after the last fault. Each crash of a receiver's host can add four minutes."""
@@ -91,7 +92,7 @@ class Run:
     async def run(self) -> None:
         async with self.cluster, asyncio.TaskGroup() as calls:
             self.link.other_faults = list(self.plan.read_faults)
-            callers = []
+            callers = [calls.create_task(self.step_clocks())]
             for wave in self.plan.waves:
                 event = calls.create_task(self.disturb(wave))
                 for request in wave.requests:
@@ -158,6 +159,15 @@ class Run:
 
     # -- the events
 
+    async def step_clocks(self) -> None:
+        """Step the clocks of the first hosts. One that started during a step could take it for the right time."""
+        processes = [self.cluster.processes[host] for host in self.cluster.hosts]
+        for offset_ms, lasts_ms in (*self.plan.clock_steps, (0, 0)):
+            for process in processes:
+                process.wall_offset_ms = offset_ms
+            self.audit.exercised["clock steps"] += bool(offset_ms)
+            await asyncio.sleep(lasts_ms / 1000)
+
     async def disturb(self, wave: Wave) -> None:
         if wave.event is not Event.NOTHING:
             await self.cluster.until(self.cluster.settled)
@@ -213,10 +223,16 @@ def run_plan(plan: Plan, store: StateStore | None = None) -> Audit:
         await played.run()
         return played.audit
 
-    with ExitStack() as patches:
-        for name, value in plan.sizes.items():
-            patches.enter_context(patch(f"callboard.host.runtime.{name}", value))
-        return run(play())
+    return run(play())
+
+
+def find_seed(search: str, draw: Callable[[Random], Plan], rule: str) -> int | None:
+    """Return the first seed whose plan breaks a rule, under the limits that the search gives it. Nothing is shrunk."""
+    for seed in range(SEEDS_MAX):
+        with use_limits(draw_limits(search, seed)):
+            if any(each.name == rule for each in run_plan(draw(Random(seed))).violations):
+                return seed
+    return None
 
 
 def _shrink(plan: Plan, violation: PropertyViolation) -> tuple[Plan, PropertyViolation]:
@@ -228,7 +244,7 @@ def _shrink(plan: Plan, violation: PropertyViolation) -> tuple[Plan, PropertyVio
             plan, violation = simpler, found[0]
 
     attempt(evolve(plan, commit_faults=("none",), read_faults=()))
-    attempt(evolve(plan, sizes={}))
+    attempt(evolve(plan, clock_steps=()))
     for place in reversed(range(len(plan.waves))):
         before, wave, after = plan.waves[:place], plan.waves[place], plan.waves[place + 1 :]
         attempt(evolve(plan, waves=(*before, Wave(wave.requests, pause_ms=wave.pause_ms), *after)))
