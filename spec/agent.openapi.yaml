@@ -110,7 +110,9 @@ components:
         valid_ms:
           type: integer
           minimum: 0
-          description: For how long the process may use the shards, counted from when it sent the poll. It can be 0.
+          description: >-
+            For how long the process may use the shards in `shards` and `release`, counted from when it sent the poll.
+            It can be 0. It does not extend the deadline of any other shard, even one that the process still holds.
         left: {type: boolean, description: Whether a process that is leaving may exit.}
     Fences:
       type: object
