@@ -9,7 +9,6 @@ import msgspec
 from attrs import frozen
 
 from callboard.cli.errors import RejectedError
-from callboard.cli.terminal import echo
 from callboard.host.serialization.encoding import Payload, decode_plain
 from callboard.host.serialization.secrets import SecretRecord, mask_secrets, name_argument, read_secrets
 from callboard.host.stores.direct import StoreReader
@@ -30,9 +29,12 @@ class ValueDecoder:
         """Read where the namespace's classes have secrets, if `masks` is set. Raises RejectedError."""
         records = await reader.read_classes(namespace) if masks else {}
         if records is None:
-            echo("Secrets are not masked, because this role lacks SELECT on callboard_class.", err=True)
+            raise RejectedError(
+                "cannot mask secrets, because this role may not read callboard_class. Pass --show-secrets, or have the "
+                f"store's owner run: {await reader.describe_missing_grant()}"
+            )
         try:
-            return cls({name: read_secrets(each) for name, each in (records or {}).items()})
+            return cls({name: read_secrets(each) for name, each in records.items()})
         except ValueError as error:
             text = f"cannot mask secrets, because a record in callboard_class is damaged ({error}): pass --show-secrets"
             raise RejectedError(text) from None

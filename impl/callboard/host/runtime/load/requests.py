@@ -47,6 +47,12 @@ class Request:
         """Return the request that a turn is running now, which is `on_activate` until its method begins."""
         return cls.for_body(turn) if turn.began or turn.method == "on_deactivate" else cls(turn.key, "on_activate")
 
+    @property
+    def schedule_kind(self) -> str | None:
+        """Either "timer" or "reminder", if the request is one."""
+        kind, space, _ = self.what.partition(" ")
+        return kind if space and self.called is None else None
+
     def for_validation(self) -> Request:
         """Return the validation of this request's arguments, as a request of its own."""
         return evolve(self, what=f"{self.what} (validation)")

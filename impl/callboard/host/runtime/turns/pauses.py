@@ -8,6 +8,9 @@ for everyone, and we cannot tell which. So a block counts against three targets,
     A method of one actor        for three different arguments
     A method of all actors       for three different actors
 
+Timers and reminders count by name, so that a bad one does not stop the others. But names can be unique, as when they
+contain an order's id. So all timers or all reminders of a type are a fourth target, for which only new names count.
+
 One rule keeps the healthy calls of a target safe: any run that does not block clears the count. A pause lasts
 `PAUSE_MS`. Then one call at a time is tried, and each further block doubles the pause.
 
@@ -147,8 +150,14 @@ class Pauses:
 
     def record_block(self, request: Request, now_ms: int, *, is_in_run: bool) -> None:
         """Count a block. It is outside of the request's run if it is in a validator, or in a task after that run."""
-        # Nothing can hold `on_deactivate` back, so only its blocks are reported.
-        for target, culprit in _list_targets(request)[: 1 if request.what == "on_deactivate" else None]:
+        targets = _list_targets(request)
+        if request.what == "on_deactivate":  # nothing can hold it back, so only its blocks are reported
+            del targets[1:]
+        elif request.schedule_kind is not None:
+            named, every = (self.records.get(target) for target, _ in targets[-2:])
+            if named is not None and not (every is not None and every.is_tripped):
+                targets.pop()
+        for target, culprit in targets:
             record = self.records[target] = self.records.pop(target, _Record(target, now_ms))
             record.add_block(culprit, now_ms, is_in_run=is_in_run)
         self._suspects.add(Target(request.key.actor_type, request.what, request.key.actor_id))
@@ -159,6 +168,11 @@ class Pauses:
         """Count a run that has ended without a block."""
         for record, _ in self._find_records(request):
             record.clean_runs += 1
+
+    def record_empty_run(self, request: Request) -> None:
+        """Record that a run has ended before the application's code. If it was a trial, the next run is one instead."""
+        for record, _ in self._find_records(request):
+            record.trial_ends_ms = None
 
     def find_obstacle(self, request: Request, now_ms: int) -> Obstacle | None:
         """Return why a request may not run now, if so."""
@@ -181,7 +195,7 @@ class Pauses:
         if Target(key.actor_type, request.what, key.actor_id) in self._suspects:
             targets = _list_targets(request)
         else:  # most calls need no digest of their arguments
-            targets = [(Target(key.actor_type, request.what), key.actor_id)]
+            targets = _list_shared_targets(request)
         return ((self.records[target], culprit) for target, culprit in targets if target in self.records)
 
     def forget_old(self, now_ms: int) -> None:
@@ -204,10 +218,16 @@ class Pauses:
 
 
 def _list_targets(request: Request) -> list[tuple[Target, Hashable]]:
-    """Return the three targets of a request, narrowest first. The wider ones come with their culprit."""
+    """Return the targets of a request, narrowest first. The wider ones come with their culprit."""
     kind, actor_id, digest = request.key.actor_type, request.key.actor_id, request.compute_digest()
     return [
         (Target(kind, request.what, actor_id, digest), None),
         (Target(kind, request.what, actor_id), digest),
-        (Target(kind, request.what), actor_id),
+        *_list_shared_targets(request),
     ]
+
+
+def _list_shared_targets(request: Request) -> list[tuple[Target, Hashable]]:
+    """Return those of a request's targets that cover all actors of its type."""
+    names = [request.what] if (kind := request.schedule_kind) is None else [request.what, f"any {kind}"]
+    return [(Target(request.key.actor_type, each), request.key.actor_id) for each in names]
