@@ -53,6 +53,8 @@ async def test_a_service_that_stops_polling_loses_its_shards_and_fails_the_probe
     assert await cluster.until(lambda: len(b.serving) == 4) < 6.2
     assert a.agent.explain_unhealthy() == "the service has stopped polling"
     assert a.agent.explain_unready()
+    step = cluster.leader().replica.state.host_namespaces[NAMESPACE].owner_history.steps[-1]
+    assert [each.cause.name for each in step.losses] == ["CRASHED"]
     a.resume()
     await cluster.until(lambda: len(a.serving) == 2)
     assert min(a.serving.values()) > max(fences.values())

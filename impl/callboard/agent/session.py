@@ -1,7 +1,7 @@
 """One process of the service, and the membership that the agent keeps for it.
 
 The agent is a member only while a process polls. Each process therefore gets new fences, and one that hangs loses its
-shards through an ordinary graceful leave.
+shards when the agent leaves.
 """
 
 import asyncio
@@ -38,6 +38,8 @@ LEAVE_TIMEOUT_MS = 20_000
 """How long the agent waits for its shards to move. After that, they move when its lease has expired."""
 ABSENT = "the service has stopped polling"
 DEAD = "the service has died"
+LOSSES = frozenset({ABSENT, DEAD})
+"""The ends that operators see as a crash."""
 
 
 class ShardMeter:
@@ -122,7 +124,7 @@ class Session:
             serving.cancel()
             await asyncio.wait((serving,))
             if self._settings.hands_off and self.membership.has_started:
-                await self.membership.leave(LEAVE_TIMEOUT_MS, has_crashed=self.end_reason == DEAD)
+                await self.membership.leave(LEAVE_TIMEOUT_MS, has_crashed=self.end_reason in LOSSES)
             if not serving.cancelled():
                 serving.result()
         finally:
@@ -155,7 +157,7 @@ class Session:
         """Begin to hand off all shards, and to leave. Idempotent."""
         if not self.end_reason:
             self.end_reason = reason
-            write_log = log.warning if reason in {ABSENT, DEAD} else log.info
+            write_log = log.warning if reason in LOSSES else log.info
             write_log("leaving" if self._settings.hands_off else "stopping without a handoff", reason=reason)
             self._ending.set()
 

@@ -198,7 +198,7 @@ class _Process:
                     asyncio.ensure_future(log_problems(lambda: inspect_certificate()[1], log.warning)).cancel
                 )
             agent.start()
-            log.info("listening", address=address, namespace=settings.namespace)
+            log.info("listening for polls", address=address, namespace=settings.namespace)
             if child is not None:
                 defaults = {"PORT": settings.address.rpartition(":")[2]} if settings.address else {}
                 child.start(command, {**defaults, **os.environ, VARIABLE: address}, is_detached=True)
