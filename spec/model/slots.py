@@ -8,8 +8,9 @@ When the hosts change, three rules apply in order:
    its share rounded down.
 3. Each free slot, in ascending order, goes to the host that would then be least loaded, up to its share rounded up.
 
-The slots that a departed or draining host loses are lent. When its name can receive slots again, `take_back` applies
-before those rules. In that change, "lowest" and "ascending" put the slots that are still lent after all others.
+The slots that a departed or draining host loses are lent, except those that go back to their own lender. When its name
+can receive slots again, `take_back` applies before those rules. In that change, "lowest" and "ascending" put the slots
+that are still lent after all others.
 
 Load is slots / weight, compared exactly. Ties go to the older incarnation.
 """

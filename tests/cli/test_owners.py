@@ -102,6 +102,7 @@ async def test_owners_lists_who_since_when_and_why(monkeypatch: pytest.MonkeyPat
             (("--at=1h",), 1, f"are not known. {begins}"),
             (("--at=2999-01-01T00:00Z",), 2, "is in the future"),
             (("--at=noon",), 2, "is not a time such as 14:03"),
+            (("--at=9:",), 2, "is not a time such as 14:03"),
             (("12",), 1, "the shards are numbered from 0 to 11"),
             (("1",) * 10_001, 1, "10001 ids are given; the limit is 10000"),
             (("Cart", "x"), 1, "has shards, not actors of type Cart"),

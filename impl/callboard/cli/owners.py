@@ -54,7 +54,7 @@ def parse_time(text: str, now: datetime) -> datetime:
         return now - timedelta(milliseconds=parse_duration_ms(text))
     if text.find(":") not in {1, 2}:
         return datetime.fromisoformat(text).astimezone()
-    clock = time_of_day.fromisoformat(text if text[2] == ":" else f"0{text}")
+    clock = time_of_day.fromisoformat(text if text.find(":") == 2 else f"0{text}")
     days = (now.date() + timedelta(days=offset) for offset in (1, 0, -1, -2))  # its zone may have another date
     moments = (datetime.combine(day, clock).astimezone() for day in days)
     return next(each for each in moments if each <= now + timedelta(seconds=CLOCK_SKEW_S))

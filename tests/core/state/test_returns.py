@@ -1,7 +1,7 @@
 """Tests that slots return to a name, and the record of past owners. The table machine compares both with the model."""
 
 from collections import Counter
-from itertools import count, permutations
+from itertools import count, pairwise, permutations
 
 import pytest
 from attrs import evolve
@@ -107,6 +107,25 @@ def test_full_stop_ends_where_it_began_in_any_order() -> None:
         for name in order:
             hosts.join(name)
         assert hosts.owners == home, order
+
+
+@pytest.mark.parametrize("is_graceful", [False, True])
+@pytest.mark.parametrize("order", ["abcd", "dcba"])
+def test_rolling_restart_ends_where_it_began_if_a_return_shares_its_batch_with_a_departure(
+    order: str, *, is_graceful: bool
+) -> None:
+    hosts = Hosts()
+    home = hosts.owners
+    hosts.remove(order[0])
+    for returning, departing in pairwise(order):
+        record, member = HostRecord(returning, f"{returning}:1", ("T", "U"), "new"), hosts.namespace.members[departing]
+        if is_graceful:
+            hosts.batch(upserts=(record, evolve(member.host, leaving=True)))
+            hosts.remove(departing, Cause.LEFT)
+        else:
+            hosts.batch(upserts=(record,), removals=(Removal(departing, member.incarnation, Cause.CRASHED),))
+    hosts.join(order[-1])
+    assert hosts.owners == home
 
 
 def test_host_gets_back_what_it_inherited_from_one_that_is_gone() -> None:

@@ -67,9 +67,11 @@ def update_loans(
     receivers = {each.name: each.incarnation for each in candidates if each.receives}
     staying = {each.name for each in candidates if not each.draining}
     lenders = {each.incarnation: each.name for each in earlier if each.name not in staying}
+    owed = {(slot, receivers[loan.name]) for loan in loans if loan.name in receivers for slot in loan.slots}
     lost: dict[str, list[int]] = {}
     for slot in changed_slots(before.owners, after.owners) if lenders else ():
-        if (name := lenders.get(before.owners[slot])) is not None:
+        # A borrower that departs in the batch of its lender's return gets no claim to the slots that go back.
+        if (name := lenders.get(before.owners[slot])) is not None and (slot, after.owners[slot]) not in owed:
             lost.setdefault(name, []).append(slot)
     if not lost and receivers.keys().isdisjoint(loan.name for loan in loans):
         return loans
