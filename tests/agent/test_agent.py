@@ -114,6 +114,23 @@ async def test_a_second_process_waits_for_the_first():
     assert min(second.serving.values()) > max(first.shards.values())
 
 
+async def test_a_session_that_has_lost_its_name_leaves_no_watch_behind():
+    cluster = AgentCluster()
+    first = cluster.start_service("a")
+    await cluster.until(lambda: first.serving)
+    twin = cluster.start_agent("twin")
+    twin.settings = first.agent.settings
+    second = cluster.start_service("twin")
+    await cluster.until(lambda: len(second.serving) == 4)
+    watch = first.agent.session.membership._watch
+    await cluster.until(lambda: watch.watched)
+    first.freeze()
+    await cluster.until(lambda: first.agent.session is None)
+    watched = watch.watched
+    await cluster.wait(10)
+    assert watch.watched is watched
+
+
 async def test_a_late_poll_of_a_process_that_has_left_begins_no_session():
     cluster = AgentCluster()
     a, _ = await cluster.start_pair()

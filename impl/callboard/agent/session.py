@@ -80,6 +80,8 @@ class Session:
     ) -> None:
         self.client = client
         self.lending = Lending()
+        self._watch = TableWatch(settings.namespace, settings.cluster, certificates, system)
+        """Started by the membership, while another process has this agent's name."""
         self.membership = Membership(
             namespace=settings.namespace,
             policy=Policy.EXCLUSIVE,
@@ -87,7 +89,7 @@ class Session:
             create_claim=None,
             certificates=certificates,
             system=system,
-            watch=TableWatch(settings.namespace, settings.cluster, certificates, system),
+            watch=self._watch,
             apply_effect=self._apply_effect,
             load=self._report_load,
             on_loop_end=self._stop,
@@ -152,6 +154,7 @@ class Session:
         self._timer.cancel()
         self._changes.notify()
         await self.membership.stop()
+        await self._watch.stop()
 
     def end(self, reason: str) -> None:
         """Begin to hand off all shards, and to leave. Idempotent."""

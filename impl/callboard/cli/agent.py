@@ -210,8 +210,7 @@ class _Process:
 
     async def _serve(self, agent: Agent) -> int:
         signals = asyncio.Event()
-        for number in (signal.SIGTERM, signal.SIGINT):
-            asyncio.get_running_loop().add_signal_handler(number, signals.set)
+        _catch_stop_signals(signals)
         await _hand_off_when_asked(agent, signals)
         return 0
 
@@ -233,12 +232,22 @@ class _Process:
         finally:
             stopping.cancel()
         if (session := agent.session) is not None and agent.settings.hands_off:
+            _catch_stop_signals(signals)
             await asyncio.sleep(self.settle_ms / 1000)
+            signals.clear()  # a signal that came with the command's death is no reason to skip the handoff
             agent.record_death()
             if not session.is_descendant:
                 log.warning("the shards wait for their deadline, because a poll did not provably come from the command")
-            await agent.leave("the command has exited")
+            await _wait_for_first(signals.wait(), agent.leave("the command has exited"))
         return status
+
+
+def _catch_stop_signals(signals: asyncio.Event) -> None:
+    """Set the event for each SIGTERM and SIGINT. A `Child` blocks them, and takes them only while its command runs."""
+    numbers = signal.SIGTERM, signal.SIGINT
+    for number in numbers:
+        asyncio.get_running_loop().add_signal_handler(number, signals.set)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, numbers)
 
 
 async def _hand_off_when_asked(agent: Agent, signals: asyncio.Event) -> None:
