@@ -17,8 +17,8 @@ from callboard.host.stores.base import ActorKey
 from callboard.system import Clock
 
 WAITING_MAX = 100_000
-KEPT_MS = 600_000
-"""Tickets of this age may be dropped. Their next attempt has probably run elsewhere, or will never come."""
+KEPT_MS = 7_200_000
+"""Tickets of this age may be dropped. A retry can wait for an hour, so a later one has probably run elsewhere."""
 
 
 @define(eq=False)
