@@ -33,7 +33,7 @@ VARIABLES
   phase,     \* "waiting", "calling", "answered" or "done"
   key,       \* of the latest attempt
   answer,    \* that the latest attempt has got
-  ticket,    \* of that answer; between attempts, of the one that has failed it
+  ticket,    \* of that answer; before it, the one that the attempt is given
   \* @owner: ghost
   refused,   \* the ticks since the method last ran, while it has an exception
   owed       \* an attempt has failed with an exception, and nothing has interfered
@@ -69,8 +69,8 @@ Begin ==
   /\ attempts' = attempts + 1 /\ phase' = "calling"
   /\ key' = key
   /\ calls' = calls \cup {[attempt |-> attempts', key |-> key', ticket |-> ticket]}
-  /\ answer' = "none" /\ ticket' = NoTicket
-  /\ UNCHANGED <<store, time, owed>>
+  /\ answer' = "none"
+  /\ UNCHANGED <<store, ticket, time, owed>>
 
 IsAwaited(c) == phase = "calling" /\ c.attempt = attempts
 MustRun(c) ==
@@ -126,11 +126,13 @@ Raise ==
   /\ UNCHANGED <<store, calls, attempts, key, answer, time>>
 
 (* The attempt fails for another reason, its host crashes, or it commits.    *)
+(* Unless its host crashes, it passes on a ticket that has had no answer.    *)
 \* @actor: environment
 End ==
   /\ phase # "done"
   /\ phase' \in IF phase = "answered" THEN {"waiting", "done"} ELSE {"waiting"}
-  /\ ticket' = NoTicket /\ owed' = FALSE
+  /\ ticket' \in IF phase = "calling" THEN {NoTicket, ticket} ELSE {NoTicket}
+  /\ owed' = FALSE
   /\ UNCHANGED <<store, calls, attempts, key, answer, time>>
 
 (* Time passes, and a sweep removes what has expired.                        *)

@@ -25,6 +25,8 @@ type Work = Callable[[Billing], Awaitable[object]]
 class Card(Actor):
     charged = persistent(int)
     outages: int
+    wait_s: float
+    """How long the provider takes, unless it is down."""
     keys: list[str]
     """For each run, the key that it would pass to the provider."""
 
@@ -36,6 +38,7 @@ class Card(Actor):
             await self.context.save_state()
         if len(self.keys) <= Card.outages:
             raise ConnectionError
+        await asyncio.sleep(Card.wait_s)
 
     @method(read_only=True)
     async def read(self) -> int:
@@ -46,9 +49,9 @@ class Shop(Actor):
     sales = persistent(int)
 
     @method(idempotent=PERIOD)
-    async def sell(self, *, declines: bool = False) -> None:
+    async def sell(self, *, declines: bool = False, card: str = "ann") -> None:
         try:
-            await self.context.actor(Card, "ann", idempotency_key=self.context.derive_key("card")).charge()
+            await self.context.actor(Card, card, idempotency_key=self.context.derive_key("card")).charge()
         except ActorFailedError as error:
             if declines:
                 raise RetryLaterError from error
@@ -88,7 +91,7 @@ class Billing(Actor):
 class Office(ActorTestCluster):
     def __init__(self, work: Work, outages: int = 2, hosts: int = 1) -> None:
         super().__init__([Billing, Card, Shop], hosts=hosts)
-        Billing.work, Billing.attempts, Card.outages, Card.keys = work, 0, outages, []
+        Billing.work, Billing.attempts, Card.outages, Card.keys, Card.wait_s = work, 0, outages, [], 0
 
     async def bill(self, route: str = "message", wait_ms: int = 30_000) -> tuple[int, int]:
         """Return the charges and the bills that were stored."""
@@ -137,6 +140,22 @@ async def test_each_attempt_runs_the_call_again_with_the_same_key(route: str, wo
         assert Card.keys == [Card.keys[0]] * 3
 
 
+@pytest.mark.parametrize("is_nested", [False, True])
+async def test_stored_exception_does_not_cancel_the_other_reruns_of_its_group_forever(is_nested: bool) -> None:
+    async def work(billing: Billing) -> None:
+        async with asyncio.TaskGroup() as group:
+            for step in "abc":
+                key = billing.context.derive_key(step)
+                shop, card = (billing.context.actor(kind, step, idempotency_key=key) for kind in (Shop, Card))
+                group.create_task(shop.sell(card=step) if is_nested else card.charge())
+
+    async with Office(work, outages=3) as office:
+        Card.wait_s = 0.2
+        await office.delay_store_responses(5)
+        assert await office.bill() == (0, 1)
+        assert [await office.client.actor(Card, step).read() for step in "abc"] == [1, 1, 1]
+
+
 async def test_crash_costs_only_an_attempt() -> None:
     async with Office(sell, outages=1, hosts=2) as office:
         assert await office.bill(wait_ms=100) == (0, 0)
@@ -180,9 +199,10 @@ async def deliver_late(monkeypatch: pytest.MonkeyPatch) -> tuple[int, int]:
     """Hold back the second attempt's call, until the third has caught the first one's exception and committed."""
 
     async def call(dispatcher: Dispatcher, invocation: Invocation) -> bytes:
-        if invocation.tickets:
+        if invocation.tickets and not late:
             late.append((dispatcher, copy(invocation)))
             raise KeyError("the attempt ends, while its call is still on its way")
+        invocation.tickets = ()  # as after a move
         return await original(dispatcher, invocation)
 
     async def work(billing: Billing) -> None:

@@ -8,14 +8,14 @@ after the one that it has failed runs the called method again (tla/stores/Retrie
 """
 
 from collections.abc import Iterator, Sequence
-from itertools import islice
+from itertools import chain, islice
 
 from attrs import define, field
 
 from callboard.host.common.errors import ActorFailedError
 
 TICKETS_MAX = 32
-"""If an attempt fails with more stored exceptions, the others wait for a later attempt."""
+"""An attempt leaves only the latest ones. The other stored exceptions wait for a later attempt."""
 
 
 @define(eq=False)
@@ -25,14 +25,18 @@ class Attempt:
     is_delivery: bool = False
     """It is a message's or a reminder's, so it runs again even after it has saved."""
     tickets: Sequence[bytes] = ()
-    """Those of the exceptions with which the previous attempt has failed."""
+    """Those of the exceptions with which earlier attempts have failed, the latest first."""
     derived_keys: set[str] = field(init=False, factory=set)
     """Only their exceptions are run again. Any other key may be shared with a caller that has accepted its answer."""
 
 
-def list_tickets(error: BaseException) -> list[bytes]:
-    """Return the tickets of the stored exceptions that an attempt has raised, alone, in a group or as a cause."""
-    return list(islice(_find_tickets(error, set()), TICKETS_MAX))
+def list_tickets(error: BaseException, given: Sequence[bytes]) -> list[bytes]:
+    """Return the tickets of the stored exceptions that an attempt has raised, alone, in a group or as a cause.
+
+    Those that it was `given` follow, because one call's exception may have cancelled the rerun of another, as in a task
+    group. The calls would otherwise cancel each other in turn, forever. A ticket that has had an answer is void.
+    """
+    return list(islice(chain(_find_tickets(error, set()), given), TICKETS_MAX))
 
 
 def _find_tickets(error: BaseException | None, seen: set[int]) -> Iterator[bytes]:

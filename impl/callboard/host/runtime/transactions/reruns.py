@@ -36,22 +36,22 @@ class Reruns:
     async def run_attempt(self, turn: Turn, key: str, handle: Callable[[], Awaitable[None]]) -> None:
         """Run a message's method or a reminder's handler, whose attempts all have this idempotency key."""
         turn.idempotency_key = key
-        get_own_scope().attempt = Attempt(is_delivery=True, tickets=self.take(turn))
+        attempt = get_own_scope().attempt = Attempt(is_delivery=True, tickets=self.take(turn))
         try:
             await handle()
         except Exception as error:
-            self.keep(turn, error)
+            self.keep(turn, error, attempt.tickets)
             raise
 
     def take(self, turn: Turn) -> Sequence[bytes]:
-        """Return the tickets that the previous attempt has left to this turn. No later one gets them."""
+        """Return the tickets that the previous attempt has left to this turn."""
         return self._waiting.pop((turn.key, turn.idempotency_key), (0, ()))[1]
 
-    def keep(self, turn: Turn, error: BaseException) -> None:
-        """Leave the tickets in a turn's exception to its next attempt."""
+    def keep(self, turn: Turn, error: BaseException, given: Sequence[bytes]) -> None:
+        """Leave the tickets in a turn's exception, and those that it was given, to its next attempt."""
         waiting, now_ms = self._waiting, self._clock.now_ms()
         while waiting and next(iter(waiting.values()))[0] + KEPT_MS <= now_ms:
             waiting.popitem(last=False)
         # If the newest replaced the oldest, none might last until its next attempt.
-        if len(waiting) < WAITING_MAX and (tickets := list_tickets(error)):
+        if len(waiting) < WAITING_MAX and (tickets := list_tickets(error, given)):
             waiting[turn.key, turn.idempotency_key] = now_ms, tickets
