@@ -11,6 +11,7 @@ import pytest
 from attrs import evolve
 from click.testing import CliRunner
 
+from callboard.agent.session import LEAVE_TIMEOUT_MS
 from callboard.cli.main import main
 from callboard.server.settings import HostServiceSettings
 from harness.cluster.processes import DEADLINE_S, ENVIRONMENT, PortLease
@@ -92,7 +93,8 @@ async def test_the_death_of_a_command_frees_its_shards_and_its_descendants(is_un
 
 @pytest.mark.slow
 @pytest.mark.process
-async def test_the_death_of_a_command_does_not_free_the_shards_of_another_process():
+@pytest.mark.parametrize("is_interrupted", [False, True])
+async def test_the_death_of_a_command_does_not_free_the_shards_of_another_process(is_interrupted):
     """The service stands for a container, which outlives `docker run`."""
     async with run_agent("--", "sh", "-c", "echo $$ $CALLBOARD_AGENT; exec sleep 900") as (agent, replica):
         command, address = (await agent.stdout.readline()).decode().split()
@@ -103,6 +105,12 @@ async def test_the_death_of_a_command_does_not_free_the_shards_of_another_proces
             while b"wait for their deadline" not in (line := await agent.stderr.readline()):
                 assert line
             assert replica.state.host_namespaces["shards"].members
+            if is_interrupted:
+                agent.terminate()
+                async with asyncio.timeout(LEAVE_TIMEOUT_MS / 1000):
+                    assert await agent.wait() == 128 + signal.SIGKILL
+                assert replica.state.host_namespaces["shards"].members
+                return
             service.send_signal(signal.SIGCONT)
             assert (await service.stdout.readline()).split()[-1] == b"0"
             await agent.wait()
