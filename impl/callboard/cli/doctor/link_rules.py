@@ -10,6 +10,7 @@ from callboard.cli.doctor.reports import (
     explain_isolation,
     find_missing_replicas,
     find_non_voters,
+    is_empty,
 )
 from callboard.cli.printing import format_names
 from callboard.consensus.interface import LinkCode
@@ -91,9 +92,9 @@ def _check_bootstrap(found: DiagnosticReport) -> Iterator[Finding]:
     codes = {*DIRECTORY_CODES, LinkCode.CLUSTER_MISMATCH}
     peers = (peer for reply in replies for peer in reply.health.peers)
     rejected = {peer.replica_id for peer in peers if not peer.connected and peer.code in codes}
-    is_empty = all(reply.term == 0 and reply.commit_index <= 1 for reply in replies)
+    no_data = all(map(is_empty, replies))
     # A replica that takes part in a rejection, but did not respond, may hold the data.
-    if is_empty and len(replies) > count_replicas(found) // 2 and rejected and rejected <= found.replies.keys():
+    if no_data and len(replies) > count_replicas(found) // 2 and rejected and rejected <= found.replies.keys():
         yield Finding(
             "The replicas have no data and reject each other: a data directory changed after they first connected.",
             "If this is the cluster's first start, stop all replicas, move all their data directories away, and start "
@@ -127,8 +128,10 @@ def _check_pairs(found: DiagnosticReport) -> Iterator[Finding]:
             pair = frozenset((name, peer.replica_id))
             if peer.connected or peer.replica_id not in replies or pair & explained or pair in reported:
                 continue
-            if reply.health.never_met and peer.replica_id not in reply.health.never_met:
-                continue  # the handshake succeeded, but the link is unused until the group is complete
+            if _awaits_others(reply, peer.replica_id):
+                continue
+            if not peer.last_error and _awaits_others(replies[peer.replica_id], name):
+                continue
             reported.add(pair)
             other = next((each for each in replies[peer.replica_id].health.peers if each.replica_id == name), peer)
             witness = peer if peer.last_error else other
@@ -142,6 +145,11 @@ def _check_pairs(found: DiagnosticReport) -> Iterator[Finding]:
             yield Finding(
                 f"Replicas {' and '.join(sorted(pair))} are running but have no link to each other: {reason}.", advice
             )
+
+
+def _awaits_others(reply: admin_pb2.StatusReply, peer: str) -> bool:
+    """Return whether a new replica has met `peer`, but leaves that link unused until it has met all the others."""
+    return bool(reply.health.never_met) and peer not in reply.health.never_met
 
 
 def _find_lost(found: DiagnosticReport) -> set[str]:

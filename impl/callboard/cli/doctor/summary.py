@@ -12,6 +12,7 @@ from callboard.cli.doctor.reports import (
     find_newest,
     find_non_voters,
     is_closed,
+    is_empty,
 )
 from callboard.cli.printing import format_age, format_names, format_times
 from callboard.core.state.versions import Policy
@@ -113,7 +114,8 @@ def _explain_outage(found: DiagnosticReport) -> str | None:
         return "The cluster's status is unknown: the replicas that responded do not form one cluster."
     if found.unconfirmed:
         needed = f"{size // 2 + 1} of its {size} replicas must be running and connected"
-        if all(reply.health.never_met for reply in replies.values()):
+        waiting = [bool(reply.health.never_met) for reply in replies.values()]
+        if all(waiting) or (any(waiting) and all(map(is_empty, replies.values()))):
             new = "if the cluster is new, it" if _others_may_serve(found) else "it is new, and"
             needed = (
                 f"{new} starts once all {size} replicas are running and connected. After that, a majority is enough"
@@ -180,7 +182,7 @@ def _suggest_salvage(found: DiagnosticReport) -> str:
         (reply.applied_index, name, reply.health.data_dir)
         for name, reply in found.replies.items()
         if reply.health.data_dir and not reply.engine_needs and not reply.health.never_met
-        if name not in find_non_voters(found)
+        if name not in find_non_voters(found) and not is_empty(reply)
     ]
     if not left or len(left) > count_replicas(found) // 2 or find_foreign_replicas(found.replies.values()):
         return ""
