@@ -23,6 +23,7 @@ from callboard.host.stores.messages import Message, build_row, number_row
 from callboard.transport.identity import ClientIdentity, HostIdentity, Identity, OperatorIdentity
 from harness.cluster.certificates import CertificateAuthority, replica_identity
 from harness.cluster.postgres import PgBouncer, PostgresServer
+from harness.tools.docs import REPOSITORY
 from tests.host.idempotent.accounts import Account
 from tests.support.doctor import run
 from tests.support.replicas import callboard, make_host, memory_settings, run_replica
@@ -350,3 +351,23 @@ async def test_failing_reminder_is_shown_with_its_error(location: str) -> None:
     [reminder] = (await read("show", "Broken", "a"))["reminders"]
     assert re.fullmatch(r"ValueError: no price for \\x00 \\udcff é{200,300}", reminder["error"])
     assert re.search("last error +ValueError: no price", (await run("actor", "show", "Broken", "a")).stdout)
+
+
+@pytest.mark.slow
+async def test_a_role_that_cannot_find_secrets_needs_a_grant_or_the_option(database_server: PostgresServer) -> None:
+    location = database_server.new_database()
+    await save(location, {"a": b""})
+    database_server.run_sql("CREATE ROLE viewer LOGIN")
+    guide = (REPOSITORY / "spec/guide/troubleshooting.md").read_text().partition("## Inspect an actor")[2]
+    await execute(location, guide.split("```sql")[1].split("```")[0].replace("support", "viewer"))
+    store = f"--store={location.replace('callboard@', 'viewer@')}"
+    assert (await read("show", "T", "a", store))["version"] == 1
+
+    await execute(location, "REVOKE SELECT ON callboard_class FROM viewer")
+    for command in (["show", "T", "a"], ["show", "T", "a", "--receipts"], ["drop-message", "T", "a", "m"]):
+        error = await fail(*command, store)
+        assert "--show-secrets" in error
+        assert "GRANT SELECT ON callboard_class TO viewer;" in error
+    assert (await read("list", "T", store))["ids"] == ["a"]
+    assert (await read("show", "T", "a", store, "--show-secrets"))["version"] == 1
+    assert "no pending message" in await fail("drop-message", "T", "a", "m", store, "--show-secrets")
