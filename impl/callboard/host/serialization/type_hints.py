@@ -6,11 +6,23 @@ attrs, msgspec and pydantic classes share one representation.
 
 import dataclasses
 import inspect
+import sys
 from annotationlib import Format
 from collections.abc import Callable, Iterator, Mapping
 from functools import cache, lru_cache
-from types import NoneType, UnionType
-from typing import Annotated, Any, ForwardRef, Literal, TypeVar, Union, get_args, get_origin, get_type_hints
+from types import NoneType, SimpleNamespace, UnionType
+from typing import (
+    Annotated,
+    Any,
+    ForwardRef,
+    Literal,
+    NoExtraItems,
+    TypeVar,
+    Union,
+    get_args,
+    get_origin,
+    get_type_hints,
+)
 
 import attrs
 
@@ -182,6 +194,26 @@ def _get_field_annotations(annotation: Any) -> dict[str, Any] | None:
     arguments = resolve_type_arguments(annotation)
     owners = {name: base for base in reversed(kind.__mro__) for name in getattr(base, "__annotations__", ())}
     return {name: substitute(hints.get(name, Any), arguments.get(owners.get(name), {})) for name in names}
+
+
+def get_extra_annotation(shape: Shape) -> Any:
+    """Return the annotation of the undeclared fields of a model or a TypedDict, defaulting to `Any`.
+
+    Raises:
+        NameError: The class's module does not define it.
+    """
+    if pydantic_internals.is_model(shape.kind):
+        arguments = get_args(unwrap_annotation(pydantic_internals.get_extra_annotation(shape.kind))[0])
+        return arguments[-1] if arguments else Any
+    if is_typed_dict(shape.kind):  # its bases are not in its MRO, and it does not inherit the attribute
+        for base, given in resolve_type_arguments(unwrap_annotation(shape.annotation)[0]).items():
+            extra = getattr(base, "__extra_items__", NoExtraItems)
+            if extra is not NoExtraItems:
+                holder = SimpleNamespace(__annotations__={"extra": extra})
+                names = getattr(sys.modules.get(base.__module__), "__dict__", {})
+                hints = get_type_hints(holder, names, get_type_parameters(base), include_extras=True)
+                return substitute(hints["extra"], given)
+    return Any
 
 
 @cache

@@ -27,11 +27,15 @@ class Poller(Actor):
         self.context.start_task(self.poll(address))
 
     @method
+    async def start_later(self) -> None:
+        self.context.start_task(self.poll("bad", 2))
+
+    @method
     async def read(self) -> None: ...
 
-    async def poll(self, address: str) -> None:
+    async def poll(self, address: str, delay_s: float = 0.1) -> None:
         """Block on a bad address, and then do what the signal handler does."""
-        await asyncio.sleep(0.1)
+        await asyncio.sleep(delay_s)
         if address == "bad":
             compute(3_500)
             frame = inspect.currentframe()
@@ -72,3 +76,37 @@ async def test_task_of_a_method_pauses_it_for_those_arguments() -> None:
         await poller.start("good")
         await poller.read()
         assert len(Poller.errors) == 2
+
+
+async def test_tasks_that_block_in_every_actor_stay_paused() -> None:
+    async with ActorTestCluster([Poller]) as cluster:
+
+        async def start(number: int) -> None:
+            await asyncio.sleep(number)
+            with suppress(BusyError):
+                await cluster.client.actor(Poller, str(number)).start_later()
+
+        calls = asyncio.gather(*map(start, range(200)))
+        await cluster.advance(80_000)
+        before = len(Poller.errors)
+        await calls
+        assert len(Poller.errors) - before == 1  # the trial after the second pause, which has doubled
+
+
+async def test_task_that_does_not_block_resets_the_count_and_ends_the_pause() -> None:
+    async with ActorTestCluster([Poller]) as cluster:
+
+        async def start(actor_id: str, address: str) -> None:
+            await cluster.client.actor(Poller, actor_id).start(address)
+            await cluster.advance(8_000)
+
+        for actor_id in "abcd":
+            await start(actor_id, "bad")
+            await start("healthy", "good")
+        for actor_id in "efg":
+            await start(actor_id, "bad")
+        with pytest.raises(BusyError, match="for 3 different actors"):
+            await start("healthy", "good")
+        await cluster.advance(30_000)
+        await start("healthy", "good")
+        await asyncio.gather(*(start(actor_id, "good") for actor_id in "abc"))

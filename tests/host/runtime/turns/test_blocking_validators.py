@@ -34,10 +34,12 @@ class Address:
         """Block on a bad text in a host, and then do what the signal handler does."""
         frame = inspect.currentframe()
         assert frame is not None
-        if self.text == "bad" and (step := find_step(frame)) is not None:
+        if self.text in {"bad", "swallowed", "replaced"} and (step := find_step(frame)) is not None:
             compute(3_500)
             BLOCKS.append(is_in_actor_code(frame))
-            raise step.interrupt(frame)
+            error = step.interrupt(frame)
+            if self.text != "swallowed":
+                raise error if self.text == "bad" else ValueError("invalid address")
 
 
 class Profile(Actor):
@@ -86,6 +88,28 @@ async def test_state_or_result_that_blocks_fails_its_turn(name: str) -> None:
         with pytest.raises(ActorFailedError, match=f"TurnBlockedError.*Profile/a.{name} blocked"):
             await getattr(profile, name)("bad")
         assert (await profile.read(), BLOCKS) == ("good", [True])
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("text", ["swallowed", "replaced"])
+@pytest.mark.parametrize("name", ["assign", "edit", "echo"])
+async def test_validator_cannot_hide_its_block(name: str, text: str) -> None:
+    async with ActorTestCluster([Profile]) as cluster:
+        profile = cluster.client.actor(Profile, "a")
+        await profile.edit("good")
+        kind, argument = (BadCallError, Address(text)) if name == "assign" else (ActorFailedError, text)
+        with pytest.raises(kind, match=f"Profile/a.{name} .*blocked its host's event loop"):
+            await getattr(profile, name)(argument)
+        assert (await profile.read(), BLOCKS) == ("good", [True])
+
+
+@pytest.mark.virtual_time
+async def test_good_arguments_reset_the_count() -> None:
+    async with ActorTestCluster([Profile]) as cluster:
+        for actor_id in "abcd":
+            with pytest.raises(BadCallError):
+                await cluster.client.actor(Profile, actor_id).assign(Address("bad"))
+            await cluster.client.actor(Profile, "healthy").assign(Address("good"))
 
 
 @pytest.mark.slow
