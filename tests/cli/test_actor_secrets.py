@@ -41,6 +41,23 @@ class Fields(TypedDict):
     password: SecretStr
 
 
+class Keys[Item](BaseModel, extra="allow"):
+    __pydantic_extra__: dict[str, Item]
+    user: str = ""
+
+
+class Tokens[Item](TypedDict, extra_items=Item):  # type: ignore[call-arg, misc]
+    user: str
+
+
+class MoreTokens(Tokens[SecretStr]):
+    age: int
+
+
+class Folder(TypedDict, extra_items="Folder | SecretStr"):  # type: ignore[call-arg]
+    user: str
+
+
 @pytest.mark.parametrize(
     ("annotation", "stored", "shown"),
     [
@@ -55,6 +72,11 @@ class Fields(TypedDict):
         (tuple[Renamed, ...], [{"PIN": 1}], [{"PIN": MASK}]),
         (Fields, {"items": "u", "password": "x"}, {"items": "u", "password": MASK}),
         (RootModel[set[SecretStr]], ["x"], [MASK]),
+        (list[Keys[SecretStr]], [{"user": "u", "mail": "x"}], [{"user": "u", "mail": MASK}]),
+        (Keys[Login], {"mail": {"user": "u", "password": "x"}}, {"mail": {"user": "u", "password": MASK}}),
+        (Keys[str], {"mail": "u"}, {"mail": "u"}),
+        (MoreTokens, {"user": "u", "age": 1, "mail": "x"}, {"user": "u", "age": 1, "mail": MASK}),
+        (Folder, {"user": "u", "mail": "x"}, {"user": "u", "mail": MASK}),
         (dict[SecretStr, int], {"x": 1}, MASK),
         (Json[Login], '{"password": "x"}', MASK),
         (dict[str, str], {"password": "u"}, {"password": "u"}),

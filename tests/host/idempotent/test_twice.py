@@ -112,7 +112,7 @@ async def test_call_without_a_key_is_refused_and_reported(route: str, work: Work
     with pytest.raises(RuntimeError, match=NEEDS_KEY):
         await trial.run(route, work)
     [problem] = trial.problems
-    assert (trial.paid, problem.startswith("Job."), "derive_key" in problem) == (0, True, True)
+    assert (trial.paid, problem.startswith("Job."), "with None if a repeat is harmless" in problem) == (0, True, True)
     assert len(problem) < 400  # doctor shortens longer ones, and the remedy comes last
 
 

@@ -298,7 +298,8 @@ class Method:
             values[MESSAGE_ID] = message
         elif key is not None:
             if not self.keep_ms:
-                raise BadCallError(f"{self.function.__qualname__} takes no idempotency_key: it is not `idempotent`")
+                text = f"{self.function.__qualname__} takes no idempotency_key: it is not `idempotent`"
+                raise BadCallError(f"{text}. Declare it so, or pass `idempotency_key=None` if a repeat is harmless")
             values[KEY_ARGUMENT] = key
         return values
 

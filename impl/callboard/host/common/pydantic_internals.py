@@ -68,6 +68,12 @@ def get_extra(value: Any) -> dict[str, Any] | None:
     return getattr(value, "__pydantic_extra__", None)
 
 
+def get_extra_annotation(model: Any) -> Any:
+    """Return the annotation of a complete model's `__pydantic_extra__`, which is a dict's, or None if it has none."""
+    info = model.__pydantic_extra_info__
+    return None if info is None else info.annotation
+
+
 def list_private_attributes(model: Any) -> list[str]:
     """Return the names of a model's private attributes."""
     return list(model.__private_attributes__)
@@ -214,6 +220,7 @@ def _try_functions() -> dict[str, bool]:
     pydantic = sys.modules["pydantic"]
 
     class Page(pydantic.BaseModel, Generic[_Item], extra="allow"):  # type: ignore[name-defined, misc, call-arg]
+        __pydantic_extra__: dict[str, int]
         size: int = 0
 
     class Cached(pydantic.BaseModel):  # type: ignore[name-defined, misc]
@@ -241,6 +248,7 @@ def _try_functions() -> dict[str, bool]:
         "get_fields": bool(get_fields(Record)["size"].metadata),
         "resolve_annotations": resolve_annotations(Page) == {"size": int},
         "get_extra": get_extra(get_validator(Page).validate_python({"other": 1})) == {"other": 1},
+        "get_extra_annotation": get_extra_annotation(Page) == dict[str, int],
         "list_private_attributes": list_private_attributes(Cached) == ["_total"],
         "get_fields_set": get_fields_set(Page(size=1)) == {"size"},
         "get_generic_origin": get_generic_origin(Page[int]) is Page,

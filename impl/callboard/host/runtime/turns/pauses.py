@@ -14,6 +14,9 @@ contain an order's id. So all timers or all reminders of a type are a fourth tar
 One rule keeps the healthy calls of a target safe: any run that does not block clears the count. A pause lasts
 `PAUSE_MS`. Then one call at a time is tried, and each further block doubles the pause.
 
+A run can end before its task blocks. So if a target's last block was in such a task, its runs count as clean only after
+a *probation*. If a task blocks even later, that takes its clean run back.
+
 The host survives a block, so all this is kept in memory.
 """
 
@@ -86,8 +89,9 @@ class _Record:
     def is_paused(self, now_ms: int) -> bool:
         return self.is_tripped and now_ms < self.until_ms
 
-    def add_block(self, culprit: Hashable, now_ms: int, *, is_in_run: bool) -> None:
-        self.clean_runs -= not is_in_run
+    def add_block(self, culprit: Hashable, now_ms: int, *, is_in_run: bool, is_counted: bool) -> None:
+        if is_counted and self.clean_runs:
+            self.clean_runs -= 1
         if self.is_cleared:
             self.count, self.clean_runs, self.until_ms, self.culprits = 0, 0, now_ms, set()
         self.is_in_run, self.trial_ends_ms = is_in_run, None
@@ -148,8 +152,8 @@ class Pauses:
         self._suspects: set[Target] = set()
         """The methods of single actors for which there are records."""
 
-    def record_block(self, request: Request, now_ms: int, *, is_in_run: bool) -> None:
-        """Count a block. It is outside of the request's run if it is in a validator, or in a task after that run."""
+    def record_block(self, request: Request, now_ms: int, *, is_in_run: bool, is_on_probation: bool = False) -> None:
+        """Count a block. One in a task can come after the request's run, during or after the probation of that run."""
         targets = _list_targets(request)
         if request.what == "on_deactivate":  # nothing can hold it back, so only its blocks are reported
             del targets[1:]
@@ -159,10 +163,14 @@ class Pauses:
                 targets.pop()
         for target, culprit in targets:
             record = self.records[target] = self.records.pop(target, _Record(target, now_ms))
-            record.add_block(culprit, now_ms, is_in_run=is_in_run)
+            record.add_block(culprit, now_ms, is_in_run=is_in_run, is_counted=not (is_in_run or is_on_probation))
         self._suspects.add(Target(request.key.actor_type, request.what, request.key.actor_id))
         while len(self.records) > TARGETS_MAX:
             del self.records[next(iter(self.records))]
+
+    def needs_probation(self, request: Request) -> bool:
+        """Return whether the end of a run proves nothing yet, because the tasks of such runs have blocked."""
+        return any(not (record.is_in_run or record.is_cleared) for record, _ in self._find_records(request))
 
     def record_clean_run(self, request: Request) -> None:
         """Count a run that has ended without a block."""
