@@ -7,7 +7,7 @@ or a message, so only the hosts know that a method never worked.
 import asyncio
 from collections.abc import Collection
 
-from attrs import Factory, define
+from attrs import Factory, define, field
 
 from callboard.host.common import errors
 from callboard.host.common.remote_errors import format_message
@@ -32,10 +32,12 @@ class Outcomes:
     returned: set[str] = Factory(set)
     raised: dict[str, str] = Factory(dict)
     """The first exception of its own that each method has raised."""
+    _has_run: bool = field(init=False, default=False)
 
     def observe(self, actor_type: str, method: str, error: BaseException | None) -> None:
         """Record a run, unless a fault or a cancellation has ended it. This is a host's `RunObserver`."""
         name = f"{actor_type}.{_HANDLERS.get(method, method)}"
+        self._has_run = True
         if name in self.returned:
             return
         if error is None:
@@ -52,7 +54,7 @@ class Outcomes:
 
     def check(self, may_always_raise: Collection[str]) -> None:
         """Raise AssertionError if nothing has run, or if a method not in `may_always_raise` has only ever raised."""
-        if not self.returned and not self.raised:
+        if not (self._has_run or self.returned or self.raised):
             raise AssertionError("nothing was checked, because no actor and no owned key was ever started")
         if names := sorted(self.raised.keys() - self.returned - set(may_always_raise)):
             causes = "".join(f"every run of {name} raised, first with {self.raised[name]}\n" for name in names)

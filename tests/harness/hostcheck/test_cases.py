@@ -106,5 +106,5 @@ def test_each_case_has_a_bug() -> None:
 def test_actions_exist() -> None:
     for case in CASES.values():
         module, action = case.action.split(".")
-        [path] = REPOSITORY.glob(f"tla/*/{module}.tla")
+        [path] = {each.resolve() for each in REPOSITORY.glob(f"tla/*/{module}.tla")}
         assert re.search(rf"^{action}(\(.*\))? ==", path.read_text(), re.MULTILINE), case.action

@@ -31,16 +31,16 @@ class Checked(BaseModel):
 NEWER = NewerLine(count=1, note=b"gift", packed=datetime(2027, 1, 1, tzinfo=UTC))
 
 
-async def run_release(store, state_class, change):
-    """Run `change` on the state in one turn of a release, and return the state."""
+async def run_release(store, state_class, change, *, returns=True):
+    """Run `change` on the state in one turn of a release. If `returns`, the state is that method's result."""
 
     class Cart(Actor):
         contents = persistent(state_class)
 
         @method
-        async def edit(self) -> state_class:
+        async def edit(self) -> state_class if returns else None:
             change(self.contents)
-            return self.contents
+            return self.contents if returns else None
 
     async with ActorTestCluster([Cart], store=store) as cluster:
         return await cluster.client.actor(Cart, "alice").edit()
@@ -77,9 +77,10 @@ async def test_renamed_field_fails_the_activation():
         pieces: int = 0
 
     store = MemoryStore()
-    await run_release(store, make_state(Json[Line]), lambda state: setattr(state, "held", Line(count=1)))
+    older = make_state(Json[Line])
+    await run_release(store, older, lambda state: setattr(state, "held", Line(count=1)), returns=False)
     with pytest.raises(ActivationFailedError, match="lacks 'pieces' and has the undeclared"):
-        await run_release(store, make_state(Json[Renamed]), lambda _: None)
+        await run_release(store, make_state(Json[Renamed]), lambda _: None, returns=False)
 
 
 async def test_validator_may_rename_a_field():
