@@ -47,5 +47,5 @@ NeverResumed == ~\E c \in Clients : Serves(c) /\ service[c].fence < token
 \* A client serves while the agent that lent it the shard is dead.
 NeverOutlivesAgent == ~\E c \in Clients : Serves(c) /\ service[c].life < life
 \* A second client serves after the first.
-NeverTakenOver == ~\E c, d \in Clients : c # d /\ Serves(c) /\ served[d] # 0
+NeverASecondClient == ~\E c, d \in Clients : c # d /\ Serves(c) /\ served[d] # 0
 =============================================================================
