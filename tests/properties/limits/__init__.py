@@ -15,69 +15,14 @@ from functools import cache
 from importlib import import_module
 from random import Random
 from types import ModuleType
-from typing import NamedTuple
 from unittest.mock import patch
+
+from tests.properties.limits import placement, runtime
 
 type Limits = Mapping[str, int]
 """Values by the name of their constant, relative to the package `callboard`."""
-
-
-class Group(NamedTuple):
-    """Small values of some constants, and the searches whose oracles allow them."""
-
-    searches: tuple[str, ...]
-    values: Mapping[str, tuple[int, ...]]
-
-
-_TRAFFIC = ("turns", "messages", "delays", "receipts", "overload")
-_CLOCK = "host.runtime.transactions.receipt_clock"
-GROUPS = (
-    Group(
-        (*_TRAFFIC, "pipeline", "together"),
-        {
-            "host.common.exchange.BATCH_BYTES": (1, 300),
-            "host.runtime.activations.activation.PIPELINED_MAX": (2, 3, 8),
-            "host.runtime.activations.look_ahead.READS_MAX": (1, 3),
-            "host.runtime.activations.sweeper.SLICE_TURNS": (1, 2),
-            "host.runtime.reminders.alarms.PROBE": (1, 2),
-            "host.runtime.reminders.backlog.QUEUE_ROOM": (1, 8),
-            "host.runtime.reminders.backlog.ROOM": (1, 4),
-            "host.runtime.reminders.queue.KEPT_PAYLOAD_BYTES_MAX": (0,),
-            "host.runtime.transactions.committer.SENDERS_MAX": (1, 2),
-            "host.runtime.transactions.entry_cache.HOST_BYTES_MAX": (0, 1000),
-            "host.runtime.transactions.pipelined_committer.FOUND_MAX": (1, 2),
-            "host.runtime.transactions.receipts.RECENT_MAX": (1, 3),
-            "host.runtime.transactions.receipts.SWEEP_PAGE": (1, 2, 5),
-            "host.runtime.transactions.receipts.SWEEP_PAGES_MAX": (1, 2),
-            "host.runtime.turns.lifecycle.LOADS_MAX": (1, 2),
-            "host.runtime.turns.runner.BATCH_TURNS_MAX": (1, 2, 3),
-            "host.stores.delayed.PAGE": (1, 2, 5),
-        },
-    ),
-    Group(
-        (*_TRAFFIC, "clocks"),
-        {
-            f"{_CLOCK}.TRUSTED_AFTER_MS": (6_000, 20_000),
-            f"{_CLOCK}.GAP_MS_MAX": (2_000, 5_000),
-            "host.runtime.messages.pairs.CRASH_DELAY_MAX_MS": (1_000, 10_000),
-        },
-    ),
-    Group(("batches",), {"host.stores.batching.BATCH_REQUESTS_MAX": (1, 2, 3)}),
-    Group(
-        ("etcd",),
-        {
-            "consensus.etcd_engine.engine.CALL_TIMEOUT_MS": (300, 1000),
-            "consensus.etcd_engine.engine.RESIGN_TIMEOUT_MS": (10, 100),
-            "consensus.etcd_engine.follower.LOAD_TIMEOUT_MS": (500, 2000),
-            "consensus.etcd_engine.proposer.SEND_TIMEOUT_MS": (20, 100, 400),
-        },
-    ),
-    Group(("handoff", "stalls", "eventual"), {"core.hosts.messages.ITEMS_MAX": (1, 2, 5)}),
-)
-RELATIONS = (
-    # Otherwise two readings that are far apart would make a host trust a step that has never lasted.
-    (f"{_CLOCK}.GAP_MS_MAX", f"{_CLOCK}.TRUSTED_AFTER_MS"),
-)
+GROUPS = (*runtime.GROUPS, *placement.GROUPS)
+RELATIONS = (*runtime.RELATIONS, *placement.RELATIONS)
 """Pairs of limits of which safety needs the first to be the smaller."""
 
 
