@@ -4,7 +4,7 @@ go 1.27
 
 require (
 	go.etcd.io/etcd/client/v3 v3.7.5
-	golang.org/x/sys v0.50.0
+	golang.org/x/sys v0.51.0
 )
 
 require (
