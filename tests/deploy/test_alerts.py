@@ -116,7 +116,7 @@ async def test_no_alert_fires_in_rolling_restarts_and_a_resize() -> None:
             await cluster.add_host(name)
             scrapes.append(scrape_cluster(cluster))
         leader = next(each for each in cluster.replicas.values() if each.leads())
-        ending = leader.admin.changes.end_group("next", ("elsewhere:1",))
+        ending = leader.admin.mutations.end_group("next", ("elsewhere:1",))
         await cluster.run(ending)
         await cluster.advance(500)
         ended = {name: value for name, value in scrape_cluster(cluster).items() if f'job="{HOSTS}"' not in name}

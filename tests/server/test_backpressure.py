@@ -18,7 +18,7 @@ from callboard.server.hosts.stream import HostStream, LeaderContact
 from callboard.testing import ActorTestCluster
 from callboard.testing.virtual_time import advance, settle
 from callboard.transport import Code, ServerCall, Status
-from callboard.util.changes import ChangeNotifier
+from callboard.util.notifier import ChangeNotifier
 from tests.support.cart import Cart
 from tests.support.replicas import make_report
 

@@ -10,7 +10,7 @@
 (* Not modelled: time, digests, other clusters (ClusterIdentity), and the    *)
 (* order in which a router tries the replicas.                               *)
 (*                                                                           *)
-(* In the code: placement/watch.py, server/hosts/watches.py.                     *)
+(* In the code: placement/watch.py, server/hosts/table_streams.py.                     *)
 EXTENDS Naturals
 
 CONSTANTS

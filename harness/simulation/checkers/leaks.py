@@ -98,7 +98,9 @@ def _describe_leak(each: object, now_ms: int) -> str:
             return "a lock"
         case Permits() if each.held and each.name not in HELD_WHILE_CONNECTED:
             return f"{each.held} permits for {each.name}"
-        case HostService() if each._watch_permits.held > sum(one.watchers for one in each.watches._watched.values()):
+        case HostService() if each._watch_permits.held > sum(
+            one.watchers for one in each.table_streams._watched.values()
+        ):
             return "permits for watches that have ended"
         case TypeStats() if each.waiting:
             return f"{each.waiting} mailbox entries"

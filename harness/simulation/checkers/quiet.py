@@ -2,20 +2,20 @@
 
 import asyncio
 
-from callboard.server.hosts.watches import Watch
-from callboard.util.changes import ChangeNotifier
+from callboard.server.hosts.table_streams import TableStream
+from callboard.util.notifier import ChangeNotifier
 from harness.checkers.violation import PropertyViolation
 from harness.simulation.environment.world import World
 from harness.simulation.monitors.retries import Waste
 
 POLL_INTERVAL_S = 0.05
 """Sampling interval for leases and client retry counts."""
-REGULAR_TIMEOUTS = frozenset({Watch.wait.__qualname__, ChangeNotifier.wait.__qualname__})
+REGULAR_TIMEOUTS = frozenset({TableStream.wait.__qualname__, ChangeNotifier.wait.__qualname__})
 """Functions that time out by design: the watch heartbeat, and the retry backoff (counted as `Waste.RETRIED`)."""
 
 
 async def check_no_retries(world: World, for_ms: int) -> None:
-    """Watch the cluster for `for_ms`, then raise `PropertyViolation` if any work was wasted."""
+    """TableStream the cluster for `for_ms`, then raise `PropertyViolation` if any work was wasted."""
     monitor = world.quiet
 
     def on_timeout(function: str) -> None:

@@ -17,8 +17,8 @@ from callboard.placement.watch import TableWatch
 from callboard.protos.convert import AGENT_PROTOCOL_VERSION
 from callboard.system import System
 from callboard.transport.tls import CertificateReloader
-from callboard.util.changes import ChangeNotifier
 from callboard.util.logs import get_logger
+from callboard.util.notifier import ChangeNotifier
 
 log = get_logger(__name__)
 

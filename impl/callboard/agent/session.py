@@ -23,8 +23,8 @@ from callboard.protos import convert
 from callboard.protos.generated import host_pb2
 from callboard.system import System
 from callboard.transport.tls import CertificateReloader
-from callboard.util.changes import ChangeNotifier
 from callboard.util.logs import get_logger
+from callboard.util.notifier import ChangeNotifier
 from callboard.util.tick_timer import TickTimer
 from callboard.version import VERSION
 

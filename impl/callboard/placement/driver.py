@@ -57,9 +57,9 @@ from callboard.system import System
 from callboard.transport import Channel, Code, StatusError, StreamCall
 from callboard.transport.tls import CertificateReloader
 from callboard.util.addresses import add_advice
-from callboard.util.changes import ChangeNotifier
 from callboard.util.log_throttle import LogThrottle
 from callboard.util.logs import get_logger
+from callboard.util.notifier import ChangeNotifier
 from callboard.util.tick_timer import TickTimer
 
 log = get_logger(__name__)

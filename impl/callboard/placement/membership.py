@@ -23,8 +23,8 @@ from callboard.placement.watch import NOT_STARTED, WATCH_SILENCE_S, TableWatch
 from callboard.protos.generated import host_pb2
 from callboard.system import System
 from callboard.transport.tls import CertificateReloader
-from callboard.util.changes import ChangeNotifier
 from callboard.util.logs import get_logger
+from callboard.util.notifier import ChangeNotifier
 from callboard.util.tracebacks import sanitize_text
 
 log = get_logger(__name__)

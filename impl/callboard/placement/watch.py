@@ -17,9 +17,9 @@ from callboard.system import System
 from callboard.transport import Code, StatusError, StreamCall
 from callboard.transport.tls import CertificateReloader
 from callboard.util.addresses import add_advice
-from callboard.util.changes import ChangeNotifier
 from callboard.util.log_throttle import LogThrottle
 from callboard.util.logs import get_logger
+from callboard.util.notifier import ChangeNotifier
 
 log = get_logger(__name__)
 

@@ -25,7 +25,7 @@ from callboard.server.hosts.driver import LeaderRunner
 from callboard.server.hosts.limits import parse_host_message
 from callboard.server.hosts.relay import PARTS_BYTES, Relay, serve_relay
 from callboard.server.hosts.stream import HostSender, HostStream, LeaderContact, LeaderRoute, LocalRoute, RelayedRoute
-from callboard.server.hosts.watches import Watches
+from callboard.server.hosts.table_streams import TableStreams
 from callboard.server.leader.epoch import LeaderEpoch, NamespaceRejectedError
 from callboard.server.leader.manager import EpochManager
 from callboard.server.leader.port_probes import PortProber
@@ -108,7 +108,7 @@ class HostService:
         Removed members are remembered too, because each futile redirect could cost a host its lease.
         """
         self._directory = ReplicaDirectory(group)
-        self.watches = Watches()
+        self.table_streams = TableStreams()
         self._watch_permits = Permits("watches", self._settings.streams_max)
 
     def services(self) -> Sequence[Service]:
@@ -124,13 +124,13 @@ class HostService:
         """Close all host streams and watches on shutdown, so that their clients switch replicas."""
         for host_stream in self._host_streams:
             host_stream.end(SHUTTING_DOWN)
-        self.watches.wake()
+        self.table_streams.wake()
         self._probes.close()
 
     def check_streams(self) -> None:
         """Send new addresses, report streams that wait for a leader, and close or redirect some. Call each second."""
         if self._directory.refresh():
-            self.watches.wake()
+            self.table_streams.wake()
             for host_stream in self._host_streams:
                 host_stream.send_replicas()
         if self._unrouted:
@@ -415,7 +415,7 @@ class HostService:
         if self._watch_permits.exhausted:
             text = f"this replica has reached its limit of {self._watch_permits.held} watches"
             raise StatusError(Code.RESOURCE_EXHAUSTED, text)
-        watch = self.watches.open(request.namespace, namespace)
+        watch = self.table_streams.open(request.namespace, namespace)
         watch.version, watch.digest = request.have_version, request.have_digest
         sign_of_life_s = watch_heartbeat_ms(namespace.policy, namespace.settings) / 1000
         with closing(watch), self._watch_permits.hold():

@@ -36,7 +36,7 @@ async def test_a_drain_warns_only_if_no_host_takes_the_slots(*, cordoned: bool, 
     other, drained = json.loads(await leader._console.ask("state", b"{}", operator=""))["namespace"]["hosts"]
     assert other["drained_automatically"] == faulty
 
-    await leader.admin.changes.mark_host(admin_pb2.MarkHostRequest(namespace="first", host="b", draining=True))
+    await leader.admin.mutations.mark_host(admin_pb2.MarkHostRequest(namespace="first", host="b", draining=True))
     namespace = leader.state.host_namespaces["first"]
     is_last = not list_receivers(namespace)["Cart"]
     assert is_last == (cordoned or leaving)

@@ -17,4 +17,4 @@ def test_watch_drops_old_encodings() -> None:
         state.move_slots({"A"}, {0}, owner=1, since=since)
         state.poll(0)
     state.poll(1)
-    assert len(state.watches._watched["shop"].encoded) <= 64
+    assert len(state.streams._watched["shop"].encoded) <= 64

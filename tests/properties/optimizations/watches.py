@@ -11,7 +11,7 @@ from callboard.core.state.table_view import TableError, build_view, empty_view
 from callboard.core.state.versions import Policy, Version
 from callboard.protos import convert
 from callboard.protos.generated import host_pb2
-from callboard.server.hosts.watches import Watches
+from callboard.server.hosts.table_streams import TableStreams
 
 KINDS = st.sets(st.sampled_from("ABC"), min_size=1)
 SLOTS = st.sets(st.sampled_from([0, 1, 254, 255, 256, 257, -1]), min_size=1, max_size=3)
@@ -24,16 +24,16 @@ class WatchMachine(RuleBasedStateMachine):
 
     def __init__(self) -> None:
         super().__init__()
-        self.watches = Watches()
+        self.streams = TableStreams()
         self.namespace = HostNamespace(Policy.EVENTUAL, Version(0, 1), 9)
-        self.cursors = {router: self.watches.open("shop", self.namespace) for router in range(2)}
+        self.cursors = {router: self.streams.open("shop", self.namespace) for router in range(2)}
         """Those of the connected routers."""
         self.views = [empty_view(9), empty_view(9)]
         self.recreate_namespace(9, {"A", "B", "C"})
 
     def publish(self, namespace: HostNamespace) -> None:
         before, self.namespace = self.namespace, evolve(namespace, version=namespace.version.next())
-        self.watches.on_state(*(ReplicatedState(host_namespaces={"shop": each}) for each in (before, self.namespace)))
+        self.streams.on_state(*(ReplicatedState(host_namespaces={"shop": each}) for each in (before, self.namespace)))
 
     @rule(slot_bits=st.sampled_from([9, 10]), kinds=KINDS)
     def recreate_namespace(self, slot_bits: int, kinds: set[str]) -> None:
@@ -52,7 +52,7 @@ class WatchMachine(RuleBasedStateMachine):
         version = self.namespace.version.wire
         self.publish(evolve(self.namespace, tables=tables))
         if self.cursors:
-            [delta] = self.watches._watched["shop"].feed.find_deltas(version)
+            [delta] = self.streams._watched["shop"].feed.find_deltas(version)
             assert not delta.is_snapshot, "a small change needs the whole table"
 
     @rule(routers=st.sets(ROUTERS, min_size=1))
@@ -64,7 +64,7 @@ class WatchMachine(RuleBasedStateMachine):
     @rule(router=ROUTERS, has_table=st.booleans())
     def reconnect(self, router: int, has_table: bool) -> None:
         self.disconnect({router})
-        cursor = self.cursors[router] = self.watches.open("shop", self.namespace)
+        cursor = self.cursors[router] = self.streams.open("shop", self.namespace)
         view = self.views[router] = self.views[router] if has_table else empty_view(9)
         cursor.version, cursor.digest = view.version, view.digest
 

@@ -16,7 +16,7 @@ from callboard.host.serving.stream import ServerCallStream, create_reply_buffer
 from callboard.protos.generated.actors_pb2 import InvokeRequest
 from callboard.testing.virtual_time import advance, settle
 from callboard.transport import Server, ServerCall, ServerLimits, Service, Status
-from callboard.util.changes import ChangeNotifier
+from callboard.util.notifier import ChangeNotifier
 from tests.support.call_handlers import TaskHandler
 from tests.support.races.held import Event, do_nothing
 from tests.support.races.machine import Machine

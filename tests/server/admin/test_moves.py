@@ -17,7 +17,7 @@ from callboard.cli.main import main
 from callboard.core.state.commands import CreateHostNamespace, CreateNamespace, DeleteNamespace
 from callboard.core.state.versions import Policy
 from callboard.host import Actor, MemoryStore, Router, method, supervisor
-from callboard.server.admin.changes import AdminChanges
+from callboard.server.admin.mutations import AdminMutations
 from callboard.server.replica import Replica
 from callboard.transport import Code, StatusError
 from harness.cluster.processes import Cluster
@@ -145,15 +145,15 @@ async def test_interrupted_resize_resumes_only_in_successor(tmp_path: Path, monk
     """An interrupted resize must be resumable from its saved state, but only on the replicas that it was moving to."""
     # The response to `EndGroup` is lost, and the former replicas stop. All namespaces were deleted beforehand, so the
     # state is empty but not new.
-    end, asked, file = AdminChanges.end_group, [], tmp_path / "state"
+    end, asked, file = AdminMutations.end_group, [], tmp_path / "state"
 
-    async def lose_first_reply(self: AdminChanges, successor: str, addresses: tuple[str, ...]) -> None:
+    async def lose_first_reply(self: AdminMutations, successor: str, addresses: tuple[str, ...]) -> None:
         await end(self, successor, addresses)
         asked.append(successor)
         if len(asked) == 1:
             raise StatusError(Code.UNAVAILABLE, "the leader was lost")
 
-    monkeypatch.setattr(AdminChanges, "end_group", lose_first_reply)
+    monkeypatch.setattr(AdminMutations, "end_group", lose_first_reply)
     awaiting = evolve(memory_settings(), await_restore=True)
     async with run_replica(awaiting) as new, run_replica(awaiting) as third:
         async with run_replica() as former:

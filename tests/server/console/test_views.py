@@ -71,7 +71,7 @@ async def read_view(replica: Replica) -> Any:
 
 
 async def mark(leader: Replica, host: str, **fields: Any) -> None:
-    await leader.admin.changes.mark_host(admin_pb2.MarkHostRequest(namespace="first", host=host, **fields))
+    await leader.admin.mutations.mark_host(admin_pb2.MarkHostRequest(namespace="first", host=host, **fields))
 
 
 async def test_history_names_the_part_of_a_mark_that_has_changed() -> None:
@@ -185,7 +185,7 @@ async def test_invalid_admin_request_is_rejected_with_a_specific_error() -> None
     with pytest.raises(StatusError, match="host"):
         decode_message(admin_pb2.MarkHostRequest, admin_pb2.MarkHostRequest(host="h" * 1000).SerializeToString())
     with pytest.raises(StatusError, match="host a and labels are both given"):
-        await (await start_leader("a")).admin.changes.mark_host(
+        await (await start_leader("a")).admin.mutations.mark_host(
             admin_pb2.MarkHostRequest(namespace="first", host="a", labels={"zone": "z"}, cordoned=True)
         )
 

@@ -26,7 +26,7 @@ from callboard.server.settings import HostServiceSettings
 from callboard.testing import ActorTestCluster
 from callboard.testing.cluster import NAMESPACE
 from callboard.transport import Code, ServerCall, Status, StatusError, StreamCall
-from callboard.util.changes import ChangeNotifier
+from callboard.util.notifier import ChangeNotifier
 from harness.cluster.processes import open_channel
 from tests.support.cart import Cart
 from tests.support.replicas import (

@@ -27,7 +27,7 @@ IN_USE: dict[type[Any], Callable[[Any], object]] = {
     Core: lambda each: each._queue or each._pending or each._linearizable_reads.waiting_count,
     EarlyCalls: lambda each: each._waiting,
     EtcdProposer: lambda each: each._queue,
-    HostService: lambda each: each._host_streams or each.watches._watched,
+    HostService: lambda each: each._host_streams or each.table_streams._watched,
     Proposer: lambda each: each._unanswered,
     Relay: lambda each: each._links,
     ReminderDelivery: lambda each: each._at_store or any(each.count_running()),

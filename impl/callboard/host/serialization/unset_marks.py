@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 
 from callboard.host.common import pydantic_internals
-from callboard.host.serialization.changes import read_header
+from callboard.host.serialization.changed_parts import read_header
 from callboard.host.serialization.encoding import Payload, decode_plain, make_shallow_decoder
 from callboard.host.serialization.object_marks import find_unset
 from callboard.host.serialization.paths import MISSING, Path, PathResolver, Step, list_columns, list_steps

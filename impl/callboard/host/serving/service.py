@@ -38,9 +38,9 @@ from callboard.transport import Code, Server, ServerCall, ServerLimits, Service,
 from callboard.transport.identity import READERS
 from callboard.transport.listener import PortInUseError
 from callboard.transport.tls import CertificateReloader
-from callboard.util.changes import ChangeNotifier
 from callboard.util.log_throttle import LogThrottle
 from callboard.util.logs import get_logger
+from callboard.util.notifier import ChangeNotifier
 from callboard.util.portability import descriptor_limit
 
 log = get_logger(__name__)

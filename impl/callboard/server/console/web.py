@@ -4,7 +4,7 @@ from importlib.resources import files
 
 from aiohttp import web
 
-from callboard.server.admin.changes import identify_operator
+from callboard.server.admin.mutations import identify_operator
 from callboard.server.console.service import ConsoleService
 from callboard.transport import Code, StatusError
 from callboard.transport.gate import Gate

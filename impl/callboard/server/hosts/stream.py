@@ -21,9 +21,9 @@ from callboard.server.hosts.outbox import Outbox
 from callboard.server.hosts.relay import Relay, wait_first_status
 from callboard.server.logs import get_logger
 from callboard.transport import OK, Code, ServerCall, Status
-from callboard.util.changes import ChangeNotifier
 from callboard.util.futures import await_shielded
 from callboard.util.log_throttle import LogThrottle
+from callboard.util.notifier import ChangeNotifier
 
 log = get_logger(__name__)
 

@@ -19,7 +19,7 @@ from callboard.server.settings import ServerSettings
 from callboard.server.state_machine import ReplicatedStateMachine
 from callboard.system import System
 from callboard.transport.tls import CertificateReloader
-from callboard.util.changes import ChangeNotifier
+from callboard.util.notifier import ChangeNotifier
 
 log = get_logger(__name__)
 

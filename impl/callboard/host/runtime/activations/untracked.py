@@ -19,11 +19,11 @@ from callboard.host.actor.base import ActorContext
 from callboard.host.actor.state import PersistentAttribute
 from callboard.host.runtime.activations.activation import Activation
 from callboard.host.runtime.isolation.isolation import Isolation
-from callboard.host.runtime.transactions.changes import Changes
 from callboard.host.runtime.transactions.committer import Committer
 from callboard.host.runtime.transactions.entry_cache import EntryCache
 from callboard.host.runtime.transactions.pipelined_committer import PipelinedCommitter
 from callboard.host.runtime.transactions.receipts import Receipts, SweepClock
+from callboard.host.runtime.transactions.staging import Staging
 from callboard.host.runtime.transactions.transaction import Transaction
 from callboard.host.runtime.transactions.writers import Writers
 from callboard.host.serialization.unknown_fields import RetainedFields
@@ -34,7 +34,7 @@ TRACKED_MAX = 5_000
 """The newest activations stay tracked, so that small hosts and short-lived actors pay nothing."""
 
 _PARTS = frozenset(
-    {ActorKey, Latch, PersistentAttribute, RetainedFields, Transaction, Writers, Changes, Committer, Receipts}
+    {ActorKey, Latch, PersistentAttribute, RetainedFields, Transaction, Writers, Staging, Committer, Receipts}
     | {PipelinedCommitter, EntryCache, SweepClock, Isolation, asyncio.Lock, Context}
 )
 """The classes whose instances belong to one activation for as long as it lasts."""

@@ -1,4 +1,4 @@
-"""Runs one step of an actor's code, and attaches a watch to each task that the step starts.
+"""Runs one step of an actor's code, and attaches a detector to each task that the step starts.
 
 A *step* is what a coroutine does between two suspensions. For the length of a step, and no longer, the event loop has
 two hooks. The task factory sees the tasks of `create_task`, and wraps their coroutines. `asyncio.Task(...)` bypasses
@@ -15,9 +15,9 @@ from attrs import define
 
 from callboard.host.common.frame_marks import Mark, mark
 from callboard.host.execution.scope import get_own_scope
-from callboard.host.execution.turn import StepWatch, Turn, get_current_turn
+from callboard.host.execution.turn import StepObserver, Turn, get_current_turn
+from callboard.host.runtime.isolation.detectors import TaskDetector
 from callboard.host.runtime.isolation.frames import find_generator
-from callboard.host.runtime.isolation.watches import TaskWatch
 
 type Work = Coroutine[Any, Any, Any]
 
@@ -27,7 +27,7 @@ def run_step(owner: Any, wrap: Callable[[Any, Any], Any] | None, resume: Callabl
     """Return `resume(*arguments)`, which runs one step.
 
     Args:
-        owner: The turn or task that the step belongs to. Its `watch`, if any, can change during the step.
+        owner: The turn or task that the step belongs to. Its `detector`, if any, can change during the step.
         wrap: Gets the owner and the coroutine of each new task, and returns the coroutine that the task will run.
         resume: Usually the `send` or `throw` of a coroutine.
         *arguments: The arguments of `resume`.
@@ -41,8 +41,8 @@ def run_step(owner: Any, wrap: Callable[[Any, Any], Any] | None, resume: Callabl
     if is_outermost := "call_soon" not in (hooks := vars(loop)):
         hooks["call_soon"] = partial(_call_soon, loop.call_soon)
     try:
-        if owner.watch is not None:
-            owner.watch.begin_step()
+        if owner.detector is not None:
+            owner.detector.begin_step()
         return resume(*arguments)
     finally:
         del arguments  # a thrown exception refers to this frame, and the cycle would keep the task's objects alive
@@ -50,8 +50,8 @@ def run_step(owner: Any, wrap: Callable[[Any, Any], Any] | None, resume: Callabl
             del hooks["call_soon"]
         if loop.get_task_factory() is factory:  # otherwise the step has installed its own
             loop.set_task_factory(previous)
-        if owner.watch is not None:
-            owner.watch.end_step()
+        if owner.detector is not None:
+            owner.detector.end_step()
 
 
 def is_within_step() -> bool:
@@ -73,8 +73,8 @@ def _create_task(previous: Any, owner: Any, wrap: Any, loop: Any, work: Any, **o
     loop.set_task_factory(previous)
     try:
         if _is_application_code(work):
-            if (watch := _watch(work)) is not None:
-                work = WatchedCoroutine(work, watch)
+            if (detector := _make_detector(work)) is not None:
+                work = WatchedCoroutine(work, detector)
             if wrap is not None and isinstance(getattr(work, "cr_frame", None), FrameType):  # `anext` has none
                 work = wrap(owner, work)
         return loop.create_task(work, **options)
@@ -91,10 +91,10 @@ def _is_application_code(work: Any) -> bool:
     return frame is not None and not frame.f_globals.get("__name__", "").startswith("callboard.")
 
 
-def _watch(work: object) -> Any:
-    """Return the `TaskWatch` for a coroutine that the running code starts, unless it has one or needs none."""
+def _make_detector(work: object) -> Any:
+    """Return the `TaskDetector` for a coroutine that the running code starts, unless it has one or needs none."""
     scope = get_own_scope()
-    return scope.guard.watch_task(scope, work) if scope and not isinstance(work, CoroutineProxy) else None
+    return scope.guard.make_task_detector(scope, work) if scope and not isinstance(work, CoroutineProxy) else None
 
 
 class CoroutineProxy(Coroutine[Any, Any, Any]):
@@ -121,14 +121,14 @@ class CoroutineProxy(Coroutine[Any, Any, Any]):
 class WatchedCoroutine(CoroutineProxy):
     """A task's coroutine, with its steps watched."""
 
-    def __init__(self, work: Work, watch: TaskWatch) -> None:
+    def __init__(self, work: Work, detector: TaskDetector) -> None:
         super().__init__(work)
-        self.watch = watch
+        self.detector = detector
 
     @override
     @mark(Mark.CALLS_ACTOR)
     def send(self, value: Any) -> Any:
-        return self._work.send(value) if self.watch.is_harmless else run_step(self, None, self._work.send, value)
+        return self._work.send(value) if self.detector.is_harmless else run_step(self, None, self._work.send, value)
 
     @override
     def throw(self, *arguments: Any) -> Any:
@@ -155,9 +155,9 @@ def get_wakeup(future: Any) -> Any:
 
 def _call_soon(call_soon: Callable[..., Any], callback: Any, *arguments: Any, **options: Any) -> Any:
     task = find_stepped_task(callback)
-    if task is not None and _is_application_code(work := task.get_coro()) and (watch := _watch(work)):
-        watch.task = task
-        callback = partial(_BareTask(watch.task, watch, get_current_turn()).step, callback)
+    if task is not None and _is_application_code(work := task.get_coro()) and (detector := _make_detector(work)):
+        detector.task = task
+        callback = partial(_BareTask(detector.task, detector, get_current_turn()).step, callback)
     return call_soon(callback, *arguments, **options)
 
 
@@ -166,19 +166,19 @@ class _BareTask:
     """A task that no factory has made. Its coroutine cannot be replaced, so its callbacks are wrapped instead."""
 
     _task: Any
-    _watch: TaskWatch
+    _detector: TaskDetector
     _turn: Turn | None
 
     @property
-    def watch(self) -> StepWatch:
-        """The watch of the turn, which checks its own tasks while it runs, or else that of the task."""
-        return (self._turn and self._turn.watch) or self._watch
+    def detector(self) -> StepObserver:
+        """The detector of the turn, which checks its own tasks while it runs, or else that of the task."""
+        return (self._turn and self._turn.detector) or self._detector
 
     def step(self, resume: Callable[..., Any], *arguments: Any) -> None:
         """Run a step, and take the place of the callback that the task has just added to the future that it awaits."""
         run_step(self, None, resume, *arguments)
         future = get_awaited(self._task)
-        if not self._watch.is_harmless and (wakeup := get_wakeup(future)):
+        if not self._detector.is_harmless and (wakeup := get_wakeup(future)):
             wake, context = wakeup
             future.remove_done_callback(wake)
             future.add_done_callback(partial(self.step, wake), context=context)

@@ -113,7 +113,7 @@ type CommandFactory = Callable[[LeaderEpoch], Command | admin_pb2.ChangeReply]
 """Builds the command to propose, or the response if the request is a no-op."""
 
 
-class AdminChanges:
+class AdminMutations:
     """Implements the mutating methods of callboard.admin.v1.Admin. Handlers raise StatusError on failure."""
 
     def __init__(

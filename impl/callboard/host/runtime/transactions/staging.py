@@ -17,7 +17,7 @@ _orders = count(1)
 
 
 @define(eq=False)
-class Changes:
+class Staging:
     """The changes of one activation besides those of its attribute. Methods raise RuntimeError or StoreError."""
 
     _committer: Committer

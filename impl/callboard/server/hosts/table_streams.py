@@ -28,8 +28,8 @@ class _WatchedNamespace:
         self.changed = asyncio.Event()
 
 
-class Watches:
-    """All watches of this replica. `on_state` must be called after each applied command."""
+class TableStreams:
+    """The table streams of this replica. `on_state` must be called after each applied command."""
 
     def __init__(self) -> None:
         self._watched: dict[str, _WatchedNamespace] = {}
@@ -48,16 +48,16 @@ class Watches:
         for watched in self._watched.values():
             watched.wake()
 
-    def open(self, name: str, namespace: HostNamespace) -> Watch:
-        """Open a watch, which the caller must close."""
+    def open(self, name: str, namespace: HostNamespace) -> TableStream:
+        """Open a stream, which the caller must close."""
         if name not in self._watched:
             self._watched[name] = _WatchedNamespace(TableFeed(steps_kept=64, view=build_view(namespace)))
         watched = self._watched[name]
         watched.watchers += 1
-        return Watch(self, name, watched)
+        return TableStream(self, name, watched)
 
     def close(self, name: str) -> None:
-        """Release a watch, dropping the namespace's feed if it was the last one."""
+        """Release a stream, dropping the namespace's feed if it was the last one."""
         watched = self._watched[name]
         watched.watchers -= 1
         if watched.watchers == 0:
@@ -65,10 +65,10 @@ class Watches:
 
 
 @define(eq=False)
-class Watch:
+class TableStream:
     """A watcher's cursor into a namespace's table feed."""
 
-    _watches: Watches
+    _streams: TableStreams
     _name: str
     _watched: _WatchedNamespace
     version: int = 0
@@ -105,5 +105,5 @@ class Watch:
             pass
 
     def close(self) -> None:
-        """Release the watch."""
-        self._watches.close(self._name)
+        """Release the stream."""
+        self._streams.close(self._name)

@@ -16,7 +16,7 @@ from callboard.core.state.slot_records import LEASE_MS_MAX, HandoffSettings, Hos
 from callboard.core.state.versions import Policy
 from callboard.host import MemoryStore
 from callboard.protos.generated import admin_pb2
-from callboard.server.admin.changes import run_logged
+from callboard.server.admin.mutations import run_logged
 from callboard.server.replica import Replica
 from callboard.server.settings import HostServiceSettings
 from callboard.testing import ActorTestCluster

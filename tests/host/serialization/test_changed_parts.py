@@ -5,7 +5,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from callboard.host.serialization.changes import extract_changes
+from callboard.host.serialization.changed_parts import extract_changes
 from callboard.host.serialization.round_trip import Codec
 
 

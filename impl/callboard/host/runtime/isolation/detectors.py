@@ -1,7 +1,7 @@
 """Catches code that changes the writer's objects without being the writer.
 
 Such code cannot get them from the persistent attribute, but an index, an argument or a variable may refer to them. So a
-*watch* encodes the value before and after each of its steps.
+*detector* encodes the value before and after each of its steps.
 """
 
 import asyncio
@@ -24,8 +24,8 @@ _CHANGED = "other code has changed the state while this method was running"
 
 
 @define(eq=False)
-class Watches:
-    """What the watches of one activation share.
+class Detectors:
+    """What the detectors of one activation share.
 
     Invariant: between `record` and its comparison, only the watched code runs, so any change is that code's.
     """
@@ -66,10 +66,10 @@ class Watches:
         steps, self._idle_steps = self._idle_steps, 0
         return steps is not None and not self.writers.committer.is_broken and self.attribute.was_changed_outside()
 
-    def watch_methods(self) -> None:
+    def cover_methods(self) -> None:
         """Watch the further steps of the running method and its reentrant calls, because other code overlaps them."""
         for scope, turn in self.writers.methods.items():
-            turn.watch = turn.watch or Watch(self, scope)
+            turn.detector = turn.detector or Detector(self, scope)
 
     def announce_step(self, scope: Scope) -> None:
         """Tell `snapshots` whose step begins. After a reader's step, it must also learn of the writer's next one."""
@@ -79,25 +79,25 @@ class Watches:
             self.snapshots.begin_step(None)
         else:
             self.snapshots.begin_step(scope)
-            self.watch_methods()
+            self.cover_methods()
 
 
 @define(eq=False)
-class Watch:
-    """Implements `StepWatch` for an interleaving method, or for a method that other code overlaps."""
+class Detector:
+    """Implements `StepObserver` for an interleaving method, or for a method that other code overlaps."""
 
-    _watches: Watches
+    _detectors: Detectors
     _scope: Scope
     _has_changed: Callable[[], bool] | None = field(init=False, default=None)
 
     def begin_step(self) -> None:
         """Record the value, unless the step may change it, or cannot reach it."""
-        watches, scope = self._watches, self._scope
-        if watches.due_check is not None:
-            watches.due_check()
-        watches.announce_step(scope)
-        if not (scope in watches.writers.methods and watches.writers.claim(scope)) and watches.may_be_reached():
-            self._has_changed = watches.record()
+        detectors, scope = self._detectors, self._scope
+        if detectors.due_check is not None:
+            detectors.due_check()
+        detectors.announce_step(scope)
+        if not (scope in detectors.writers.methods and detectors.writers.claim(scope)) and detectors.may_be_reached():
+            self._has_changed = detectors.record()
 
     def end_step(self) -> None:
         """If the value has changed since `begin_step`, fail the scope, and end the activation."""
@@ -109,14 +109,14 @@ class Watch:
         return has_changed is not None and not self._scope.writes and has_changed()
 
     def _fail(self) -> None:
-        scope, writers, error = self._scope, self._watches.writers, make_read_only_error(self._watches.attribute)
+        scope, writers, error = self._scope, self._detectors.writers, make_read_only_error(self._detectors.attribute)
         writers.revoke(scope, StateError(writers.describe_cycle()) if scope in writers.methods else error)
         writers.abort(_CHANGED)
 
 
 @define(eq=False)
-class TaskWatch(Watch):
-    """Implements `StepWatch` for a task, which is a reader once the turn that has started it has ended."""
+class TaskDetector(Detector):
+    """Implements `StepObserver` for a task, which is a reader once the turn that has started it has ended."""
 
     _get_readers: Callable[[], Readers]
     _library_work: Coroutine[Any, Any, Any] | None
@@ -124,15 +124,15 @@ class TaskWatch(Watch):
     is_harmless: bool = field(init=False, default=False)
     """It is a library's, and cannot reach the state."""
     task: asyncio.Task[Any] | None = field(init=False, default=None)
-    """Set if the watch runs outside the task."""
+    """Set if the detector runs outside the task."""
 
     @override
     def begin_step(self) -> None:
         if self._scope.is_open:
-            self._watches.announce_step(self._scope)
+            self._detectors.announce_step(self._scope)
             return
         if (work := self._library_work) is not None:
-            self._library_work, state = None, self._watches.attribute
+            self._library_work, state = None, self._detectors.attribute
             self.is_harmless = state.actor is None or not can_reach(list_variables(work), state.actor, state)
         if not self.is_harmless:
             super().begin_step()
@@ -150,14 +150,14 @@ class TaskWatch(Watch):
 
 
 @define(eq=False)
-class SharedWatch:
-    """Implements `StepWatch` for all subscriptions of an activation, from their first result on.
+class SharedDetector:
+    """Implements `StepObserver` for all subscriptions of an activation, from their first result on.
 
     There may be hundreds, so they are watched only while something refers to the writer's objects, and those that run
     in one iteration of the event loop share their two encodings.
     """
 
-    _watches: Watches
+    _detectors: Detectors
     suspects: dict[Scope, Turn | None] = field(init=False, factory=dict)
     """The subscriptions that have run since the last check."""
     _counted: tuple[int, bool] | None = field(init=False, default=None)
@@ -167,26 +167,27 @@ class SharedWatch:
 
     def begin_step(self) -> None:
         """Record the value, unless another subscription has just done so, or none can reach it."""
-        watches = self._watches
-        watches.announce_step(get_own_scope())
+        detectors = self._detectors
+        detectors.announce_step(get_own_scope())
         if not self.suspects:
-            if not (watches.writers.undone or self._is_held()):
+            if not (detectors.writers.undone or self._is_held()):
                 return
-            has_changed = watches.record()
+            has_changed = detectors.record()
 
             def check() -> None:
                 call.cancel()
                 self._check(has_changed())
 
-            watches.due_check, call = check, asyncio.get_running_loop().call_soon(check)
+            detectors.due_check, call = check, asyncio.get_running_loop().call_soon(check)
         self.suspects[get_own_scope()] = get_current_turn()
 
     def end_step(self) -> None:
         """Do nothing, because the check is already due."""
 
     def _is_held(self) -> bool:
-        attribute, methods, snapshots = self._watches.attribute, self._watches.writers.methods, self._watches.snapshots
-        ended = self._watches.writers_begun - bool(methods)  # the variables of a running one need not count
+        detectors = self._detectors
+        attribute, methods, snapshots = detectors.attribute, detectors.writers.methods, detectors.snapshots
+        ended = self._detectors.writers_begun - bool(methods)  # the variables of a running one need not count
         if self._counted is None or self._counted[0] != ended:
             self._counted = ended, is_held(attribute)
         if methods and snapshots and not self._counted[1] and self._searched_at != snapshots.writer_resumptions:
@@ -195,9 +196,9 @@ class SharedWatch:
         return self._counted[1]
 
     def _check(self, has_changed: bool) -> None:
-        suspects, self.suspects, self._watches.due_check = self.suspects, {}, None
+        suspects, self.suspects, self._detectors.due_check = self.suspects, {}, None
         if has_changed:
-            writers, error = self._watches.writers, make_read_only_error(self._watches.attribute)
+            writers, error = self._detectors.writers, make_read_only_error(self._detectors.attribute)
             writers.committer.services.warnings.error("a subscription has changed the state", error=str(error))
             for scope, turn in suspects.items():
                 if turn is not None:
