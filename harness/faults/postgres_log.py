@@ -3,7 +3,7 @@
 import json
 from typing import Any
 
-from callboard.host.stores.postgres import PostgresStore
+from callboard.host.stores.postgres.store import PostgresStore
 from harness.cluster.postgres import PostgresServer
 
 SCHEMA = """

@@ -19,9 +19,9 @@ from callboard.host.actor.state import Persistent
 from callboard.host.common.idempotency import decode_parts
 from callboard.host.common.invocation import Invocation
 from callboard.host.stores.base import ALARM, ActorKey, Reminder
-from callboard.host.stores.delayed import NEVER, SCHEDULED, decode_entry
 from callboard.host.stores.entries import EntryRange
-from callboard.host.stores.messages import decode_row
+from callboard.host.stores.rows.delayed import NEVER, SCHEDULED, decode_entry
+from callboard.host.stores.rows.messages import decode_row
 from callboard.testing import ActorTestCluster
 from harness.traces.actor_runs import FaultyStore, Recorder, disturb, tap_calls
 from harness.traces.simulation import Recording

@@ -30,7 +30,7 @@ from callboard.host.actor.state import Persistent
 from callboard.host.common.idempotency import KEY_ARGUMENT, AnswerKind, decode_key, decode_parts
 from callboard.host.common.invocation import Invocation
 from callboard.host.runtime.transactions import receipts
-from callboard.host.stores.receipts import CALLERS_KEYS, GENERATED_KEYS, decode_receipt, name_receipt
+from callboard.host.stores.rows.receipts import CALLERS_KEYS, GENERATED_KEYS, decode_receipt, name_receipt
 from callboard.testing import ActorTestCluster
 from harness.traces.actor_runs import FaultyStore, Recorder, disturb, tap_calls
 from harness.traces.simulation import Recording

@@ -19,7 +19,7 @@ from callboard.host import Actor, ActorKey, Commit, MemoryStore, PostgresStore, 
 from callboard.host.serialization.declaration import MARK
 from callboard.host.serialization.encoding import encode
 from callboard.host.stores.entries import EntryKeys
-from callboard.host.stores.messages import Message, build_row, number_row
+from callboard.host.stores.rows.messages import Message, build_row, number_row
 from callboard.transport.identity import ClientIdentity, HostIdentity, Identity, OperatorIdentity
 from harness.cluster.certificates import CertificateAuthority, replica_identity
 from harness.cluster.postgres import PgBouncer, PostgresServer

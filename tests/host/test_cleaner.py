@@ -9,8 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from callboard.host import Actor, MemoryStore, SqliteStore, StoreUnavailableError, method, persistent
-from callboard.host.storage import cleaner
+from callboard.host import Actor, MemoryStore, SqliteStore, StoreUnavailableError, cleaner, method, persistent
 from callboard.testing import ActorTestCluster
 
 INTERVAL_MS, CHECK_MS = 20_000, 8_000

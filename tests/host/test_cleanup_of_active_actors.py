@@ -9,7 +9,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from callboard.host import Actor, ActorKey, CallError, Commit, Policy, SqliteStore, method, persistent
-from callboard.host.stores.receipts import CALLERS_KEYS
+from callboard.host.stores.rows.receipts import CALLERS_KEYS
 from callboard.testing import ActorTestCluster
 
 

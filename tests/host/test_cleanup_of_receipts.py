@@ -5,12 +5,11 @@ from pathlib import Path
 
 import pytest
 
-from callboard.host import Actor, MemoryStore, SqliteStore, method, persistent
+from callboard.host import Actor, MemoryStore, SqliteStore, cleaner, method, persistent
 from callboard.host.common.idempotency import AnswerKind, Key
-from callboard.host.storage import cleaner
 from callboard.host.stores.base import ActorKey, Commit
 from callboard.host.stores.entries import EntryRange
-from callboard.host.stores.receipts import OVERDUE_MS, Receipt, build_rows
+from callboard.host.stores.rows.receipts import OVERDUE_MS, Receipt, build_rows
 from callboard.testing import ActorTestCluster
 
 

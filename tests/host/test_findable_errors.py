@@ -19,7 +19,7 @@ from callboard.host import (
 )
 from callboard.host.common.logs import CAUSES_PER_MINUTE, RECORDS_PER_MINUTE, TurnWarnings
 from callboard.host.stores.base import REMINDER_PAYLOAD_BYTES_MAX, REMINDERS_PER_ACTOR_MAX, VALUE_BYTES_MAX
-from callboard.host.stores.reminder_errors import get_error
+from callboard.host.stores.rows.reminder_errors import get_error
 from callboard.host.stores.scan import list_actor_reminders
 from callboard.testing import ActorTestCluster
 from tests.examples.loading import load_example

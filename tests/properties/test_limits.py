@@ -4,7 +4,7 @@ import pytest
 
 from callboard.host.runtime.reminders import alarms, fast_clocks
 from callboard.host.runtime.transactions import receipt_clock
-from callboard.host.stores import delayed
+from callboard.host.stores.rows import delayed
 from callboard.server.console import web
 from harness.seeded_bugs import BUGS, inject_bug
 from tests.properties.cluster.lemmas import LEMMAS
@@ -31,7 +31,7 @@ def test_examples_land_on_both_sides_of_each_limit_and_keep_the_relations() -> N
 
 def test_limit_also_changes_where_it_is_imported_but_no_namesake_does() -> None:
     real, namesakes = delayed.PAGE, (web.PAGE, alarms.STEP_MS)
-    with use_limits({"host.stores.delayed.PAGE": 2, "host.runtime.transactions.receipt_clock.STEP_MS": 5}):
+    with use_limits({"host.stores.rows.delayed.PAGE": 2, "host.runtime.transactions.receipt_clock.STEP_MS": 5}):
         assert (delayed.PAGE, alarms.PAGE, fast_clocks.PAGE, receipt_clock.STEP_MS) == (2, 2, 2, 5)
         assert namesakes == (web.PAGE, alarms.STEP_MS)
     assert delayed.PAGE == alarms.PAGE == fast_clocks.PAGE == real

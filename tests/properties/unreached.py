@@ -24,11 +24,11 @@ AREAS = {
     "core": ("core/",),
     "engines": ("consensus/",),
     "transactions": ("host/runtime/transactions/",),
-    "messages": ("host/runtime/messages/", "host/stores/messages.py", "host/stores/delayed.py"),
+    "messages": ("host/runtime/messages/", "host/stores/rows/messages.py", "host/stores/rows/delayed.py"),
     "reminders": ("host/runtime/reminders/",),
     "receipts": (
         *("host/runtime/transactions/receipt", "host/runtime/turns/keyed_calls.py"),
-        *("host/stores/receipts.py", "host/common/idempotency.py"),
+        *("host/stores/rows/receipts.py", "host/common/idempotency.py"),
     ),
 }
 """The code on which the guarantees depend, as prefixes of paths in the package. The longest one that matches counts."""

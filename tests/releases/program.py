@@ -24,8 +24,8 @@ from callboard.host import (
     persistent,
     run,
 )
-from callboard.host.stores.delayed import scan_delayed
-from callboard.host.stores.reminder_errors import get_error
+from callboard.host.stores.rows.delayed import scan_delayed
+from callboard.host.stores.rows.reminder_errors import get_error
 from callboard.host.stores.scan import list_actor_reminders
 from harness.cluster.processes import wait_until
 

@@ -27,7 +27,7 @@ from unittest.mock import patch
 import click
 
 from callboard.host import SqliteStore
-from callboard.host.stores.postgres_sessions import Session
+from callboard.host.stores.postgres.sessions import Session
 from harness.benchmarks.interfaces.rows import ROWS, Operation, Row, Trial
 from harness.benchmarks.interfaces.world import World
 from harness.cluster.processes import run_benchmark

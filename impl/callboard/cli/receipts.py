@@ -15,7 +15,7 @@ from callboard.host.serialization.secrets import name_result
 from callboard.host.stores.base import ActorKey
 from callboard.host.stores.direct import StoreReader
 from callboard.host.stores.entries import EntryKeys
-from callboard.host.stores.receipts import CALLERS_KEYS, GENERATED_KEYS, decode_receipt
+from callboard.host.stores.rows.receipts import CALLERS_KEYS, GENERATED_KEYS, decode_receipt
 from callboard.util.text import quote
 
 _SHOWN_MAX = 300

@@ -13,8 +13,8 @@ from callboard.cli.types import DurationMs
 from callboard.host.common.errors import StoreError
 from callboard.host.stores.base import generate_store_id
 from callboard.host.stores.direct import ChangeUnknownError, StoreSummary, change_store_id, summarize_store
-from callboard.host.stores.postgres_url import DatabaseUrl, parse_url
-from callboard.host.stores.sqlite_files import find_access_problem
+from callboard.host.stores.postgres.url import DatabaseUrl, parse_url
+from callboard.host.stores.sqlite.files import find_access_problem
 from callboard.util.text import quote
 
 query_timeout_option = click.option(

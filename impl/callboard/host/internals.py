@@ -5,10 +5,10 @@ changing it.
 """
 
 from callboard.core.hosts.host_events import HeldGrant
+from callboard.host.cleaner import Cleaner
 from callboard.host.monitoring.probes import Prober
 from callboard.host.runtime.reminders.queue import ReminderQueue
 from callboard.host.runtime.runtime import Runtime
-from callboard.host.storage.cleaner import Cleaner
 from callboard.placement.driver import HostRunner
 from callboard.placement.membership import Membership
 

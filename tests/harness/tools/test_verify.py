@@ -9,7 +9,7 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from callboard.host.stores.postgres import SERVER_VERSION_MIN
+from callboard.host.stores.postgres.store import SERVER_VERSION_MIN
 from harness.tools.compatibility import VARIANTS, read_lower_bounds
 from harness.tools.verify import REPOSITORY, SIZES, Part, main, plan_parts, run_parts
 

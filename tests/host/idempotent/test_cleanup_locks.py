@@ -7,7 +7,7 @@ import pytest
 
 from callboard.host import ActorKey, Commit
 from callboard.host.common.idempotency import AnswerKind, Key
-from callboard.host.stores.receipts import FORGET_MAX, Receipt, build_rows
+from callboard.host.stores.rows.receipts import FORGET_MAX, Receipt, build_rows
 from harness.cluster.postgres import PgBouncer, PostgresServer
 from tests.host.stores.databases import open_store
 

@@ -24,9 +24,9 @@ from callboard.host import (
     persistent,
 )
 from callboard.host.common.idempotency import AnswerKind, Key
-from callboard.host.stores import sqlite_receipts
 from callboard.host.stores.entries import EntryRange
-from callboard.host.stores.receipts import FORGET_MAX, Receipt, build_rows
+from callboard.host.stores.rows.receipts import FORGET_MAX, Receipt, build_rows
+from callboard.host.stores.sqlite import receipts as sqlite_receipts
 from callboard.testing import ActorTestCluster
 from callboard.testing.cluster import NAMESPACE
 from tests.host.idempotent.accounts import HOUR, DeclinedError

@@ -24,7 +24,7 @@ GROUPS = (
             "host.runtime.transactions.receipts.SWEEP_PAGES_MAX": (1, 2),
             "host.runtime.turns.lifecycle.LOADS_MAX": (1, 2),
             "host.runtime.turns.runner.BATCH_TURNS_MAX": (1, 2, 3),
-            "host.stores.delayed.PAGE": (1, 2, 5),
+            "host.stores.rows.delayed.PAGE": (1, 2, 5),
         },
     ),
     Group(

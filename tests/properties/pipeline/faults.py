@@ -11,7 +11,7 @@ from callboard.host.runtime.messages.delivery import MessageDelivery
 from callboard.host.runtime.messages.pairs import Pair
 from callboard.host.runtime.transactions import entry_cache, receipts
 from callboard.host.runtime.turns.runner import TurnRunner
-from callboard.host.stores.messages import Message
+from callboard.host.stores.rows.messages import Message
 from tests.properties.pipeline.actors import Hot, Run
 
 

@@ -20,7 +20,7 @@ from callboard.host import (
 from callboard.host.actor.state import Persistent
 from callboard.host.stores.base import Reminder, is_message
 from callboard.host.stores.entries import EntryKeys
-from callboard.host.stores.messages import decode_row
+from callboard.host.stores.rows.messages import decode_row
 from callboard.host.stores.scan import list_actor_reminders
 from spec.model.turns import (
     DeletionIsFinal,

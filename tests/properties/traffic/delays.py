@@ -5,8 +5,8 @@ from typing import NamedTuple, cast
 
 from callboard.host import ActorKey, StateStore
 from callboard.host.stores.base import ALARM, EntryStore
-from callboard.host.stores.delayed import PARKED, SCHEDULED, decode_entry
 from callboard.host.stores.entries import EntryRange
+from callboard.host.stores.rows.delayed import PARKED, SCHEDULED, decode_entry
 from tests.properties.traffic.plans import MINUTE_MS, Request
 
 ROUNDING_MS = 2

@@ -11,7 +11,7 @@ from attrs import evolve
 
 from callboard.core.state.slot_records import HandoffSettings
 from callboard.host import ActorKey, CallError, Commit, MemoryStore, StateStore
-from callboard.host.stores.receipts import OVERDUE_MS
+from callboard.host.stores.rows.receipts import OVERDUE_MS
 from callboard.testing import ActorTestCluster, run
 from callboard.testing.cluster import NAMESPACE
 from callboard.testing.fault_mix import CLIENT

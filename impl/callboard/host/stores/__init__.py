@@ -1,1 +1,5 @@
-"""The `StateStore` interface, its memory, SQLite and PostgreSQL implementations, and store ownership."""
+"""State stores: the `StateStore` interface in `base`, and its implementations in `memory`, `sqlite` and `postgres`.
+
+Read `memory` first: it is the shortest statement of what every store does. The three share `checks`, `fencing` and
+`batching`. Above them, `ownership` and `identity` tie a store to one cluster, and `direct` serves the command line.
+"""

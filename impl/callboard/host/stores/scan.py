@@ -12,7 +12,7 @@ from attrs import evolve, frozen
 from callboard.host.stores.base import ActorKey, ActorQuery, EntryStore, Reminder, ReminderQuery, StateStore, Stored
 from callboard.host.stores.checks import check_key
 from callboard.host.stores.entries import EntryKeys, EntryRange
-from callboard.host.stores.receipts import RESERVED_END, RESERVED_FIRST
+from callboard.host.stores.rows.receipts import RESERVED_END, RESERVED_FIRST
 
 PAGE_SIZE = 500
 """The most states or entries in a page."""

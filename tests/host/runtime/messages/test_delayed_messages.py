@@ -26,11 +26,11 @@ from callboard.host import (
     persistent,
 )
 from callboard.host.runtime.reminders.backlog import Backlog
-from callboard.host.stores import delayed
 from callboard.host.stores.base import EntryStore
 from callboard.host.stores.entries import EntryRange
-from callboard.host.stores.messages import name_queue
-from callboard.host.stores.receipts import RESERVED_END, RESERVED_FIRST
+from callboard.host.stores.rows import delayed
+from callboard.host.stores.rows.messages import name_queue
+from callboard.host.stores.rows.receipts import RESERVED_END, RESERVED_FIRST
 from callboard.testing import ActorTestCluster
 from harness.seeded_bugs import BUGS, inject_bug
 from tests.support.claims import catching

@@ -8,7 +8,7 @@ from callboard.host import ActorKey, Reminder, ReminderQuery, StoreUnavailableEr
 from callboard.host.actor.envelopes import WINDOW_MAX
 from callboard.host.runtime.messages.delivery import MessageDelivery
 from callboard.host.runtime.messages.pairs import Pair
-from callboard.host.stores.messages import decode_row
+from callboard.host.stores.rows.messages import decode_row
 from callboard.testing import ActorTestCluster
 from tests.support.hot_actors import Cart, DistantStore, Event
 

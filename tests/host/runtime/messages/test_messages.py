@@ -36,7 +36,7 @@ from callboard.host import (
 from callboard.host.actor.envelopes import mark_as_message
 from callboard.host.runtime.calls.dispatcher import PendingCall
 from callboard.host.stores.base import MessageId
-from callboard.host.stores.messages import decode_row
+from callboard.host.stores.rows.messages import decode_row
 from callboard.testing import ActorTestCluster
 from callboard.testing.virtual_time import call_outside, current_process
 from tests.properties.reference.faulty_link import FaultyLink

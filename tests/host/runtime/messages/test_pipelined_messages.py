@@ -10,7 +10,7 @@ import pytest
 from callboard.host import Commit, Reminder, SaveFailedError
 from callboard.host.actor.envelopes import NOT_YET, WINDOW_MAX, mark_as_message
 from callboard.host.stores.base import MessageId
-from callboard.host.stores.messages import decode_row
+from callboard.host.stores.rows.messages import decode_row
 from callboard.testing import ActorTestCluster
 from harness.seeded_bugs import BUGS, inject_bug
 from tests.support.claims import catching

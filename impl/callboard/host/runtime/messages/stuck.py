@@ -11,7 +11,7 @@ from contextlib import suppress
 from callboard.host.runtime.activations.failures import REPORT_THRESHOLD
 from callboard.host.runtime.messages.pairs import Pair
 from callboard.host.stores.base import Reminder
-from callboard.host.stores.messages import Message, MessageStore, decode_row
+from callboard.host.stores.rows.messages import Message, MessageStore, decode_row
 from callboard.system import Clock
 
 LATE_MS = 600_000

@@ -1,4 +1,4 @@
-"""Turns delayed messages into ordinary ones when their sender's alarm is due (see `stores/delayed.py`).
+"""Turns delayed messages into ordinary ones when their sender's alarm is due (see `stores/rows/delayed.py`).
 
 One fenced commit of the sender removes the entries, adds the rows and moves the alarm, so each message is sent once.
 This is no turn. It does not wait for the sender's methods, and does not run `on_activate`, which would bring a deleted
@@ -28,10 +28,10 @@ from callboard.host.runtime.reminders.steady_clock import STEP_MS, SteadyClock
 from callboard.host.runtime.transactions.committer import Committer
 from callboard.host.runtime.transactions.delays import AHEAD_MS, Delays, Waiting
 from callboard.host.runtime.transactions.savepoints import Savepoint
-from callboard.host.stores import delayed
 from callboard.host.stores.base import ALARM, ActorKey, Reminder
-from callboard.host.stores.delayed import NEVER, PAGE, PARKED, SCHEDULED
 from callboard.host.stores.entries import EntryRange
+from callboard.host.stores.rows import delayed
+from callboard.host.stores.rows.delayed import NEVER, PAGE, PARKED, SCHEDULED
 from callboard.host.stores.scan import list_actor_reminders
 from callboard.util.log_throttle import LogThrottle
 from callboard.util.logs import get_logger

@@ -9,8 +9,8 @@ from collections import Counter
 from collections.abc import Sequence
 
 from callboard.host.stores.base import Reminder, is_message
-from callboard.host.stores.delayed import TOKEN_PREFIX
-from callboard.host.stores.messages import get_queue, get_type_digest
+from callboard.host.stores.rows.delayed import TOKEN_PREFIX
+from callboard.host.stores.rows.messages import get_queue, get_type_digest
 
 ROOM = 800
 """A receiver without messages gets one while its type has fewer than remain of this. One type can have 400."""

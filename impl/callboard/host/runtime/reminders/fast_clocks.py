@@ -9,8 +9,8 @@ from attrs import define, field
 
 from callboard.host.runtime.transactions.committer import Committer
 from callboard.host.runtime.transactions.delays import AHEAD_MS
-from callboard.host.stores.delayed import NEVER, PAGE, SCHEDULED, decode_entry, encode_time
 from callboard.host.stores.entries import EntryRange
+from callboard.host.stores.rows.delayed import NEVER, PAGE, SCHEDULED, decode_entry, encode_time
 
 PAUSE_MS = 10_000
 """The least time between two passes, because each reads all of the sender's future messages."""

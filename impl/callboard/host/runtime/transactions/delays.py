@@ -1,4 +1,4 @@
-"""Puts the delayed messages of a savepoint into its commit, and keeps the alarm in step (see `stores/delayed.py`).
+"""Puts the delayed messages of a savepoint into its commit, and keeps the alarm in step (see `stores/rows/delayed.py`).
 
 In `Savepoint.messages`, a row with a due time is a delayed message. A row named `ALARM` only carries a time: that at
 which the entries need attention again after the savepoint has sent some, as far as its read has shown.
@@ -10,8 +10,8 @@ from typing import NamedTuple
 from attrs import define, evolve, field
 
 from callboard.host.stores.base import ALARM, Commit, Reminder
-from callboard.host.stores.delayed import COUNT, NEVER, PARKED, SCHEDULED, change_alarm, encode_count, encode_entry
-from callboard.host.stores.messages import number_row
+from callboard.host.stores.rows.delayed import COUNT, NEVER, PARKED, SCHEDULED, change_alarm, encode_count, encode_entry
+from callboard.host.stores.rows.messages import number_row
 
 AHEAD_MS = 60_000
 """A time that was set this far in the future came from a faulty clock. Normal clock skew is smaller."""

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 
 from attrs import define, field
 
-from callboard.host.stores.receipts import is_reserved
+from callboard.host.stores.rows.receipts import is_reserved
 
 HOST_BYTES_MAX = 32 * 1024 * 1024
 """The limit on all caches of a host together."""

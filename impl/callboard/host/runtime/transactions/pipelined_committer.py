@@ -21,7 +21,7 @@ from callboard.host.runtime.transactions.entry_cache import EntryCache
 from callboard.host.runtime.transactions.savepoints import Savepoint
 from callboard.host.stores.base import ActorKey, Commit, EntryStore, MessageId
 from callboard.host.stores.entries import EntryRange
-from callboard.host.stores.receipts import is_reserved
+from callboard.host.stores.rows.receipts import is_reserved
 
 FOUND_MAX = 256
 """An activation remembers the rows of this many queued messages. Those of messages that never run must not pile up."""

@@ -26,7 +26,7 @@ from callboard.host import (
 )
 from callboard.host.common.errors import StoreNotYetError
 from callboard.host.stores.direct import change_store_id
-from callboard.host.stores.postgres_url import parse_url
+from callboard.host.stores.postgres.url import parse_url
 from callboard.testing import ActorTestCluster
 from harness.cluster.postgres import PgBouncer, PostgresServer, Standby
 from harness.cluster.processes import DEADLINE_S, wait_until
@@ -353,7 +353,7 @@ async def test_pool_wait_has_no_timeout_while_database_responds(database_server:
 async def test_unsupported_postgres_version_is_rejected(
     database_server: PostgresServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("callboard.host.stores.postgres.SERVER_VERSION_MIN", 99)
+    monkeypatch.setattr("callboard.host.stores.postgres.store.SERVER_VERSION_MIN", 99)
     with pytest.raises(StoreUnavailableError, match=r"runs PostgreSQL \d\d; callboard needs 99 or newer") as raised:
         await PostgresStore(database_server.new_database(), timeout_ms=60_000).open()
     assert not isinstance(raised.value, StoreNotYetError), "a host would keep retrying"

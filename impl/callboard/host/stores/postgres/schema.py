@@ -17,7 +17,7 @@ from callboard.core.state.slot_records import UNFENCED
 from callboard.host.stores.base import ALARM, MESSAGE_PREFIX, MESSAGES_PER_ACTOR_MAX, REMINDERS_PER_ACTOR_MAX
 from callboard.host.stores.entries import TOTAL_BYTES_MAX
 from callboard.host.stores.fencing import TOKEN_REQUIRED
-from callboard.host.stores.receipts import RESERVED_END, RESERVED_FIRST
+from callboard.host.stores.rows.receipts import RESERVED_END, RESERVED_FIRST
 
 FORMAT = 1
 """The format version of new stores. Existing stores keep theirs, so that older hosts can still use them."""

@@ -9,7 +9,6 @@ import msgspec
 from callboard.core.state.slot_records import StoreOwnership
 from callboard.core.state.store_owners import FAILOVER
 from callboard.host.common.errors import StaleFenceError, StoreError, StoreUnavailableError
-from callboard.host.stores import postgres_schema as schema
 from callboard.host.stores.base import (
     ALARM,
     MESSAGE_PREFIX,
@@ -40,11 +39,11 @@ from callboard.host.stores.checks import (
     make_reminder_limit_error,
 )
 from callboard.host.stores.classes import SEARCH_RECEIPTS, build_search_arguments
-from callboard.host.stores.delayed import TOKEN_PREFIX
 from callboard.host.stores.entries import EntryRange
 from callboard.host.stores.fencing import build_fence_arguments, find_fence_error, make_missing_token_error, render_sql
 from callboard.host.stores.identity import StoreIdentity
-from callboard.host.stores.postgres_batches import (
+from callboard.host.stores.postgres import schema
+from callboard.host.stores.postgres.batches import (
     UPDATED,
     Request,
     describe_read,
@@ -53,11 +52,12 @@ from callboard.host.stores.postgres_batches import (
     join_states,
     update_states,
 )
-from callboard.host.stores.postgres_pool import require_asyncpg
-from callboard.host.stores.postgres_receipts import remove_expired
-from callboard.host.stores.postgres_scans import read_entry_page, read_state_page
-from callboard.host.stores.postgres_sessions import Session, Sessions, format_error
-from callboard.host.stores.postgres_url import parse_url
+from callboard.host.stores.postgres.pool import require_asyncpg
+from callboard.host.stores.postgres.receipts import remove_expired
+from callboard.host.stores.postgres.scans import read_entry_page, read_state_page
+from callboard.host.stores.postgres.sessions import Session, Sessions, format_error
+from callboard.host.stores.postgres.url import parse_url
+from callboard.host.stores.rows.delayed import TOKEN_PREFIX
 from callboard.host.stores.scan import EntryQuery, EntryRow, StateRow
 from callboard.util.logs import get_logger
 from callboard.util.validation import SettingError, find_number_problem

@@ -5,7 +5,7 @@ from contextlib import AsyncExitStack, closing
 from pathlib import Path
 
 from callboard.host import ActorKey, Commit, SqliteStore
-from callboard.host.stores.sqlite import LOG_BYTES_MAX
+from callboard.host.stores.sqlite.store import LOG_BYTES_MAX
 
 VALUE_BYTES = 400_000
 

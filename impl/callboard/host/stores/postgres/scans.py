@@ -1,7 +1,7 @@
 """The PostgreSQL queries of `ScanStore`."""
 
 from callboard.host.stores.base import ActorQuery
-from callboard.host.stores.postgres_sessions import Session
+from callboard.host.stores.postgres.sessions import Session
 from callboard.host.stores.scan import PAGE_BYTES, EntryQuery, EntryRow, StateRow
 
 # `length` does not fetch a large value, so the rows beyond PAGE_BYTES cost little.

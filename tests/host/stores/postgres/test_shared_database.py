@@ -25,9 +25,9 @@ from callboard.host import (
     StoreUnavailableError,
     VersionConflictError,
 )
-from callboard.host.stores import postgres_schema
 from callboard.host.stores.entries import EntryRange
-from callboard.host.stores.postgres_pool import PostgresPool
+from callboard.host.stores.postgres import schema as postgres_schema
+from callboard.host.stores.postgres.pool import PostgresPool
 from harness.cluster.postgres import PgBouncer, PostgresServer
 from tests.host.stores.databases import PausingProxy, open_store
 

@@ -2,9 +2,9 @@
 
 from collections.abc import Sequence
 
-from callboard.host.stores.postgres_schema import NOW_MS
-from callboard.host.stores.postgres_sessions import Session
-from callboard.host.stores.receipts import (
+from callboard.host.stores.postgres.schema import NOW_MS
+from callboard.host.stores.postgres.sessions import Session
+from callboard.host.stores.rows.receipts import (
     EXPIRIES,
     EXPIRY_BYTES,
     EXPIRY_START,

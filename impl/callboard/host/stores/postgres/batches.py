@@ -1,4 +1,4 @@
-"""Encodes batches of store operations for the functions in `postgres_schema`.
+"""Encodes batches of store operations for the functions in `schema`.
 
 A batch is one statement, which checks each access before it writes and skips locked rows. A savepoint for each access
 would overflow PostgreSQL's subtransaction cache. A batch that only replaces states and puts entries needs no loop,
@@ -14,7 +14,7 @@ from callboard.host.common.errors import StoreError
 from callboard.host.stores.base import ActorKey, MessageId, ReminderChange
 from callboard.host.stores.batching import RolledBackError
 from callboard.host.stores.entries import EntryRange
-from callboard.host.stores.postgres_sessions import Session
+from callboard.host.stores.postgres.sessions import Session
 
 UPDATED, _SKIPPED = {"outcome": "done"}, {"outcome": "retry"}
 """The results of `callboard_update` for one request, in the form of `callboard_batch`."""

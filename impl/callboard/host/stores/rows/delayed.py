@@ -24,7 +24,7 @@ from callboard.host.stores.base import (
     ReminderChange,
 )
 from callboard.host.stores.entries import EntryKeys, EntryRange
-from callboard.host.stores.messages import Message, name_queue
+from callboard.host.stores.rows.messages import Message, name_queue
 
 DELAYED_PER_ACTOR_MAX = 10_000_000
 PAGE = 200

@@ -17,8 +17,10 @@ import pytest
 
 from callboard.host import ActorKey, Commit, Reminder, SqliteStore, Stored, StoreOwnership, StoreUnavailableError
 from callboard.host.common.errors import StoreNotYetError
-from callboard.host.stores import direct, sqlite, sqlite_schema
+from callboard.host.stores import direct
 from callboard.host.stores.entries import EntryRange
+from callboard.host.stores.sqlite import schema as sqlite_schema
+from callboard.host.stores.sqlite import store as sqlite
 from tests.host.stores.databases import Database, get_open_error, make_context
 from tests.host.stores.store_scenarios import BOB, KEY, make_messages
 

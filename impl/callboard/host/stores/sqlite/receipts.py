@@ -2,7 +2,7 @@
 
 import sqlite3
 
-from callboard.host.stores.receipts import (
+from callboard.host.stores.rows.receipts import (
     EXPIRIES,
     EXPIRY_BYTES,
     EXPIRY_START,
@@ -13,7 +13,7 @@ from callboard.host.stores.receipts import (
     encode_expiry,
     list_rows,
 )
-from callboard.host.stores.sqlite_schema import NOW_MS
+from callboard.host.stores.sqlite.schema import NOW_MS
 
 type Place = tuple[str, str, str, bytes]
 """The namespace, type, id and key of a generated key's receipt, or of a row in the index of expiries."""

@@ -23,7 +23,7 @@ from callboard.host import (
     StoreOwnership,
     StoreUnavailableError,
 )
-from callboard.host.stores import postgres_schema
+from callboard.host.stores.postgres import schema as postgres_schema
 from harness.cluster.postgres import PgBouncer, PostgresServer
 from harness.cluster.processes import wait_until
 from tests.host.stores.databases import make_context, open_store
@@ -32,7 +32,7 @@ pytestmark = pytest.mark.slow
 
 KEY = ActorKey("shop", "Cart", "ada")
 OURS = StoreOwnership("ours", 0, 6000)
-GUIDE = Path(__file__).parents[3] / "spec" / "guide" / "stores.md"
+GUIDE = Path(__file__).parents[4] / "spec" / "guide" / "stores.md"
 CHOOSE_SCHEMA, GRANT = (" ".join(block.split("```")[0].split()) for block in GUIDE.read_text().split("```sql")[1:3])
 REVOKE_WAL = "REVOKE EXECUTE ON FUNCTION pg_current_wal_lsn FROM PUBLIC"
 DISABLE_WAL = (

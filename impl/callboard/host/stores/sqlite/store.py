@@ -52,12 +52,12 @@ from callboard.host.stores.classes import SEARCH_RECEIPTS, build_search_argument
 from callboard.host.stores.entries import EntryRange
 from callboard.host.stores.fencing import build_fence_arguments, find_fence_error, make_missing_token_error, render_sql
 from callboard.host.stores.identity import StoreIdentity
-from callboard.host.stores.messages import count_first_attempt
+from callboard.host.stores.rows.messages import count_first_attempt
 from callboard.host.stores.scan import EntryQuery, EntryRow, StateRow
-from callboard.host.stores.sqlite_files import OpenFiles, check_unmounted, create_private, find_access_problem
-from callboard.host.stores.sqlite_receipts import list_expired, remove_receipts
-from callboard.host.stores.sqlite_scans import read_entry_page, read_state_page
-from callboard.host.stores.sqlite_schema import (
+from callboard.host.stores.sqlite.files import OpenFiles, check_unmounted, create_private, find_access_problem
+from callboard.host.stores.sqlite.receipts import list_expired, remove_receipts
+from callboard.host.stores.sqlite.scans import read_entry_page, read_state_page
+from callboard.host.stores.sqlite.schema import (
     FENCED_NAMESPACES,
     FORMAT,
     IS_RECEIPT,

@@ -5,7 +5,7 @@ import sqlite3
 from callboard.core.state.slot_records import UNFENCED
 from callboard.host.stores.base import generate_store_id
 from callboard.host.stores.fencing import TOKEN_REQUIRED
-from callboard.host.stores.receipts import RESERVED_END, RESERVED_FIRST
+from callboard.host.stores.rows.receipts import RESERVED_END, RESERVED_FIRST
 from callboard.util.logs import get_logger
 
 log = get_logger(__name__)
@@ -76,7 +76,7 @@ CREATE TRIGGER callboard_token_required INSTEAD OF INSERT ON callboard_fence_che
     SELECT RAISE(ABORT, '{TOKEN_REQUIRED}') FROM {FENCED_NAMESPACES} AND namespace = NEW.namespace;
 END;
 """  # noqa: S608
-"""The counterpart of `postgres_schema`, which explains `callboard_forgotten`."""
+"""The counterpart of `postgres.schema`, which explains `callboard_forgotten`."""
 _LACKS_SCHEMA = """
 SELECT count(*) < 4 FROM sqlite_master WHERE name IN ('callboard_class', 'callboard_progress', 'callboard_store')
     OR (name = 'callboard_deleted' AND NOT instr(sql, ' AND NOT '))"""

@@ -11,9 +11,9 @@ from typing import Any
 from urllib.parse import urlencode
 
 from callboard.host.common.errors import StoreUnavailableError
-from callboard.host.stores.postgres_passwords import explain_password_error
-from callboard.host.stores.postgres_schema import IF_WRITABLE
-from callboard.host.stores.postgres_url import DatabaseUrl, Server
+from callboard.host.stores.postgres.passwords import explain_password_error
+from callboard.host.stores.postgres.schema import IF_WRITABLE
+from callboard.host.stores.postgres.url import DatabaseUrl, Server
 from callboard.transport.dialer import connect
 from callboard.util.log_throttle import LogThrottle
 from callboard.util.logs import get_logger

@@ -5,7 +5,7 @@ from codecs import BOM_UTF8
 from pathlib import Path
 from traceback import walk_tb
 
-from callboard.host.stores.postgres_url import DatabaseUrl
+from callboard.host.stores.postgres.url import DatabaseUrl
 
 
 def explain_password_error(error: BaseException, url: DatabaseUrl) -> BaseException | None:

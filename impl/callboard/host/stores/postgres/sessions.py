@@ -12,11 +12,11 @@ from functools import partial
 from typing import Any
 
 from callboard.host.common.errors import StoreNotYetError, StoreUnavailableError
-from callboard.host.stores import postgres_schema as schema
 from callboard.host.stores.base import WAITING_MAX
 from callboard.host.stores.batching import RolledBackError
-from callboard.host.stores.postgres_pool import UNREPLICATED, Connector, PostgresPool, list_outage_errors
-from callboard.host.stores.postgres_url import DatabaseUrl
+from callboard.host.stores.postgres import schema
+from callboard.host.stores.postgres.pool import UNREPLICATED, Connector, PostgresPool, list_outage_errors
+from callboard.host.stores.postgres.url import DatabaseUrl
 from callboard.util.permits import Permits
 
 _MARK = "callboard.session"

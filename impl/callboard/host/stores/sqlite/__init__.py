@@ -1,0 +1,1 @@
+"""`SqliteStore`, for hosts that share one machine."""
