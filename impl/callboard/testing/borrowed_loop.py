@@ -35,7 +35,15 @@ REST_S = 0.2
 """How long to wait for the rest of a response after a read of at least `LARGE_BYTES`."""
 
 
-_LOOP_INTERNALS = ("_ready", "_scheduled", "_selector", "_process_events", "_run_once", "_add_reader")
+_LOOP_INTERNALS = (
+    "_ready",
+    "_scheduled",
+    "_selector",
+    "_signal_handlers",
+    "_process_events",
+    "_run_once",
+    "_add_reader",
+)
 """The private attributes that `_BorrowedLoop` uses or overrides, checked before the loop is changed."""
 
 _awaited_s: dict[int, float] = {}
@@ -109,6 +117,7 @@ class _BorrowedLoop(VirtualTime, asyncio.SelectorEventLoop):
     _ready: deque[Any]
     _scheduled: list[Any]
     _selector: selectors.BaseSelector
+    _signal_handlers: dict[int, Any]
     _process_events: Callable[[list[tuple[selectors.SelectorKey, int]]], None]
 
     def begin(self) -> None:
@@ -152,6 +161,9 @@ class _BorrowedLoop(VirtualTime, asyncio.SelectorEventLoop):
 
     def _poll_real_io(self, timeout_s: float) -> bool:
         """Wait up to `timeout_s` for sockets, threads or real timers; return whether any became ready."""
+        is_virtual_only = not (self._ready or self._scheduled or self._threads or self._signal_handlers)
+        if timeout_s <= 0 and is_virtual_only and len(self._selector.get_map()) == 1:  # 1: the loop's self-pipe
+            return False  # saves a system call in each iteration; other threads add their callbacks to `_ready`
         if self._scheduled:
             timeout_s = max(0, min(timeout_s, self._scheduled[0].when() - time.monotonic()))
         events = self._selector.select(None if timeout_s == math.inf else timeout_s)
