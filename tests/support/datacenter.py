@@ -49,7 +49,14 @@ class Datacenter:
             return self.network.transport(name).dial(format_addresses(next(self.balancers[name])), **options)
 
         transport.dial = dial  # type: ignore[method-assign]
-        return System(transport, get_virtual_loop(node), random, end_process=lambda: self.kill(node), cpu_s=float)
+        return System(
+            transport,
+            get_virtual_loop(node),
+            random,
+            end_process=lambda: self.kill(node),
+            cpu_s=float,
+            read_memory=tuple,
+        )
 
     def kill(self, nodes: str) -> None:
         for node in nodes.split():

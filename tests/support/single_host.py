@@ -61,7 +61,7 @@ class SingleHost(Host):
         self, *actors: type[Actor], store: StateStore | None = None, limits: RuntimeLimits | None = None, fence: int = 0
     ) -> None:
         self.clock = get_virtual_loop("SingleHost")
-        system = System(Network(Random(1)).transport("me"), self.clock, Random(1))
+        system = System(Network(Random(1)).transport("me"), self.clock, Random(1), read_memory=tuple)
         super().__init__(
             listen="me:1",
             cluster="leader:1",

@@ -97,7 +97,11 @@ class Machine:
     def system(self, node: str) -> System:
         """Return a process's `System`, with a transport that the gate can hold."""
         return System(
-            HeldTransport(self.gate, node, self.network.transport(node)), self.loop, Random(node), cpu_s=float
+            HeldTransport(self.gate, node, self.network.transport(node)),
+            self.loop,
+            Random(node),
+            cpu_s=float,
+            read_memory=tuple,
         )
 
     def start(self, work: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
