@@ -50,6 +50,7 @@ TARGETS = "demo serve bench model-check prove explore properties faults compare 
 """The make targets that install only some dependency groups."""
 INDIRECT_COMMANDS = {"test": ["pytest -q"], "properties": ["pytest -q tests/properties"], "lint": ["mypy"]}
 """Arguments of `python -m` that a make target runs, although its recipe does not show them."""
+IMPORT = re.compile(r"^ *(?:lazy )?(?:from (?=\S+ import )|import (?=\S+(?:$| as |  #)))(\w[\w.]*)", re.MULTILINE)
 
 
 class Checkout:
@@ -248,6 +249,17 @@ def create_environment(path: Path, requirements: Iterable[str]) -> Path:
     return path / "bin" / "python"
 
 
+def list_typed_imports() -> str:
+    """Return a module that imports the same libraries as the source that mypy checks. The source takes it a minute."""
+    options = tomllib.loads((REPOSITORY / "pyproject.toml").read_text())["tool"]["mypy"]
+    paths = [path for each in options["files"] for path in (REPOSITORY / each).rglob("*.py")]
+    own = {*options["files"], "callboard"}
+    found = {name for path in paths for name in IMPORT.findall(path.read_text())}
+    names = sorted(name for name in found if name.partition(".")[0] not in own | sys.stdlib_module_names)
+    assert "grpc" in names
+    return "".join(f"import {name}\n" for name in names)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("target", TARGETS.split())
 def test_target_installs_the_packages_that_it_imports(checkout: Checkout, target: str) -> None:
@@ -278,6 +290,7 @@ def test_target_installs_the_packages_that_it_imports(checkout: Checkout, target
         if module == "pytest":
             run(f"{python} -m {command} --collect-only")
         elif module == "mypy":
-            run(f"{python} -m mypy --cache-dir {os.devnull}")
+            (imports := checkout.path / "imports.py").write_text(list_typed_imports())
+            run(f"{python} -m mypy --cache-dir {os.devnull} --follow-imports=skip {imports}")
         else:  # under a name other than __main__, the module does not run its command
             run(f"{python} -c 'import runpy; runpy.run_module(\"{module}\", alter_sys=True)'")
