@@ -1,13 +1,14 @@
 """Tests what a campaign stores and prints."""
 
 import pytest
+from attrs import evolve
 
 from harness.checkers import linearizability
 from harness.simulation.campaign import Totals
 from harness.simulation.checkers import history
 from harness.simulation.goals import Goal
-from harness.simulation.plan import draw
 from harness.simulation.run import Result, run_plan
+from tests.support.plans import SMALL
 
 
 def test_coverage_goals_that_no_run_reached_are_reported() -> None:
@@ -20,8 +21,9 @@ def test_coverage_goals_that_no_run_reached_are_reported() -> None:
 
 @pytest.mark.slow
 def test_undecided_linearizability_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+    plan = evolve(SMALL, duration_ms=1000, workloads=())
     monkeypatch.setattr(history, "SEARCH_S", float("inf"))
-    decided = run_plan(draw(1))
+    decided = run_plan(plan)
     monkeypatch.setattr(history, "SEARCH_S", -1)
     monkeypatch.setattr(linearizability, "STEPS_PER_TURN", 1)
-    assert Totals(embedded=False, results=[decided, run_plan(draw(1))]).summary()["undecided seeds"] == [1]
+    assert Totals(embedded=False, results=[decided, run_plan(plan)]).summary()["undecided seeds"] == [1]
