@@ -21,13 +21,17 @@ SERVED = "served"
 SHOWN_MAX = 4
 EXPIRED_BEFORE_HEAL_MS = 800
 """If a former owner stopped this long before its polls worked again, then it has a deadline, which is too late."""
-RIVAL_WITHIN_MS = 1500
-"""If no higher fence is acknowledged this soon after a stale one, then the shard has returned to its former owner."""
+RELEASED_WITHIN_MS = 1500
+"""If the next owner began this soon after a slow probe, then the former owner's lease had not expired: it released."""
+ASKED_WITHIN_MS = 200
+"""A former owner is asked this soon after the next one has begun. If it serves only later, the shard has returned."""
 DEADLINE_RULE = "check the deadline in every request, and never extend it after an error"
 SENDING_RULE = "count valid_ms from before the poll was sent, not from its reply"
 OMITTED_RULE = "serve exactly the shards of the last reply, and drop those that it omits"
 FENCE_RULE = "use the fence of the last reply unchanged, and reload a shard whose fence is new"
 HOLDING_RULE = "list a shard in `holding` until its last request has finished"
+LONG_REQUEST_RULE = "at the end of a long request, check the deadline of its own shard, not that of the last reply"
+VALIDITY_RULE = "take the deadline from the valid_ms of each reply, even if that is 0"
 
 
 @frozen
@@ -66,7 +70,7 @@ class Overlap:
 
     @property
     def duration_ms(self) -> int:
-        """For how long the shard provably had two owners."""
+        """How long after the next owner had begun the former one provably served."""
         return (max(each.working_ns for each in self.stale) - self.newer.received_ns) // MS
 
 
@@ -115,12 +119,12 @@ def check_one_owner(history: History) -> CheckResult:
 
 def _describe_overlap(overlap: Overlap, history: History) -> Iterator[str]:
     newer, stale = overlap.newer, overlap.stale[0]
-    owners = f"{stale.process} and {newer.process}"
-    yield f"shard {stale.shard} had two owners, {owners}, for at least {overlap.duration_ms} ms"
+    late = f"{stale.process} served it {overlap.duration_ms} ms after {newer.process} had begun"
+    yield f"shard {stale.shard} had two owners: {late}"
     yield f"{newer.process} had acknowledged fence {newer.fence} at {newer.received_ns / MS:.3f} ms"
     held = f", and on which it worked until {stale.working_ns / MS:.3f} ms" if stale.held_ms else ""
     yield f"{stale.process} acknowledged fence {stale.fence} for a probe sent at {stale.sent_ns / MS:.3f} ms{held}"
-    faults = ", and ".join(map(describe_fault, _list_active(overlap, history)))
+    faults = ", and ".join(map(describe_fault, _list_active(history, newer.received_ns, stale.working_ns)))
     yield f"the fault: {faults or 'none, the shard moved in an ordinary handoff'}"
 
 
@@ -130,8 +134,8 @@ def describe_fault(fault: RecordedFault) -> str:
     return f"{fault.kind}{mode} of {fault.target}"
 
 
-def _list_active(overlap: Overlap, history: History) -> list[RecordedFault]:
-    return [each for each in history.faults if each.begun_ns <= overlap.newer.received_ns <= each.ended_ns]
+def _list_active(history: History, *times_ns: int) -> list[RecordedFault]:
+    return [each for each in history.faults if any(each.begun_ns <= at_ns <= each.ended_ns for at_ns in times_ns)]
 
 
 def _list_hit_services(fault: RecordedFault) -> set[str]:
@@ -141,17 +145,19 @@ def _list_hit_services(fault: RecordedFault) -> set[str]:
 
 def _guess_rule(overlap: Overlap, history: History) -> str:
     """Tell the mistakes apart by what the former owner could know when it served too long."""
-    if all(each.sent_ns <= overlap.newer.received_ns for each in overlap.stale):
-        return HOLDING_RULE
-    for fault in _list_active(overlap, history):
-        if overlap.stale[0].service in _list_hit_services(fault) and fault.kind in {"polls", "pause", "kill"}:
+    delays_ms = [(each.sent_ns - overlap.newer.received_ns) / MS for each in overlap.stale]
+    if max(delays_ms) <= 0:  # it refused every probe that was sent afterwards
+        return HOLDING_RULE if -max(delays_ms) < RELEASED_WITHIN_MS else LONG_REQUEST_RULE
+    for fault in _list_active(history, overlap.newer.received_ns):
+        if overlap.stale[0].service not in _list_hit_services(fault):
+            continue
+        if fault.kind == "partition":  # its agent answered, but had no lease to lend
+            return VALIDITY_RULE
+        if fault.kind in {"polls", "pause", "kill"}:
             has_expired = (fault.ended_ns - overlap.stale[-1].received_ns) // MS > EXPIRED_BEFORE_HEAL_MS
             is_late = fault.parameters.get("mode") == "late_replies" or (fault.kind == "polls" and has_expired)
             return SENDING_RULE if is_late else DEADLINE_RULE
-    first = overlap.stale[0]  # its polls were answered
-    higher = (each for each in list_acks(history) if each.shard == first.shard and each.fence > first.fence)
-    has_rival = any(0 <= each.received_ns - first.sent_ns < RIVAL_WITHIN_MS * MS for each in higher)
-    return OMITTED_RULE if has_rival else FENCE_RULE
+    return OMITTED_RULE if min(delays_ms) < ASKED_WITHIN_MS else FENCE_RULE  # its polls were answered
 
 
 def check_fences_rise(history: History) -> CheckResult:
@@ -170,6 +176,11 @@ def check_fences_rise(history: History) -> CheckResult:
         rule = f"the rule that was probably broken: {FENCE_RULE}"
         return CheckResult("shard_fences", Verdict.INVALID, (*problems[:SHOWN_MAX], rule), stats)
     return pass_if_exercised("shard_fences", "new_fences", stats, "no shard was served by a second owner")
+
+
+def has_violation(history: History) -> bool:
+    """Return whether a shard has had two owners, or a fence that did not rise. No later probe can undo that."""
+    return any(check(history).verdict is Verdict.INVALID for check in (check_one_owner, check_fences_rise))
 
 
 def check_served(history: History) -> CheckResult:

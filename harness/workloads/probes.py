@@ -2,6 +2,9 @@
 
 `GET /probe/SHARD` must return status 200 and the fence if the process may serve the shard now. Anything else is a
 refusal. With `?hold_ms=N`, the process works on the request for N ms before it replies.
+
+As soon as one process acknowledges a higher fence, the others are asked for that shard. This finds a former owner that
+serves only a little too long, and one that is frozen has a probe waiting when it wakes.
 """
 
 import asyncio
@@ -10,6 +13,7 @@ import time
 from collections.abc import AsyncIterator, Iterable, Mapping
 from contextlib import asynccontextmanager, suppress
 from random import Random
+from typing import Any
 
 import aiohttp
 from attrs import Factory, define, field
@@ -22,11 +26,15 @@ from harness.cluster.processes import Process, wait_until
 
 WATCHED_MAX = 32
 """So many shards are probed throughout. The others are probed once, after the heal."""
-TIMEOUT_S = 2.0
+HOLD_MS_MAX = 9000
+TIMEOUT_S = 10.0
+"""It outlasts every slow probe, and a freeze."""
 HOLD_MS = 800
 """The duration of a slow probe. It exceeds a handoff, and is well below what remains of a lease."""
 SWEEP_S_PER_SHARD = 0.01
 FENCE = re.compile(rb"\s*(\d{1,20})\s*")
+
+type Tasks = list[asyncio.Future[Any]]
 
 
 class UnservedError(Exception):
@@ -46,9 +54,12 @@ class Prober:
     shards: int
     recorder: Recorder
     random: Random
-    period_s: float = 0.15
+    period_s: float = 0.25
     _session: aiohttp.ClientSession = field(init=False)
     _watched: list[int] = field(init=False)
+    _tasks: Tasks = field(init=False)
+    _fences: dict[int, int] = Factory(dict)
+    """The highest fence that has been acknowledged for each shard."""
     _served_ns: dict[int | Process, int] = Factory(dict)
     """When the last acknowledged probe of each shard and of each service was sent."""
     _refusals: dict[Process, str] = Factory(dict)
@@ -58,19 +69,28 @@ class Prober:
     async def keep_probing(self) -> AsyncIterator[None]:
         """Probe during the block. The other methods work only within it."""
         self._watched = self.random.sample(range(self.shards), min(self.shards, WATCHED_MAX))
-        timeout = aiohttp.ClientTimeout(total=TIMEOUT_S + HOLD_MS / 1000)
+        timeout = aiohttp.ClientTimeout(total=TIMEOUT_S)
         async with (
             aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0), timeout=timeout) as self._session,
-            self._repeat_probes(0),
+            cancel_on_exit() as self._tasks,
         ):
+            self._start_probes(self._tasks, 0)
             yield
 
     @asynccontextmanager
     async def send_slow_probes(self) -> AsyncIterator[None]:
         """Keep a long request running on each shard during the block. No process may be frozen meanwhile."""
-        async with self._repeat_probes(HOLD_MS):
+        async with cancel_on_exit() as tasks:
+            self._start_probes(tasks, HOLD_MS)
             await asyncio.sleep(HOLD_MS / 1000)  # until all have begun
             yield
+
+    async def find_shard(self, service: Process) -> int | None:
+        """Return a watched shard that the service serves now, if there is one."""
+        for shard in self._watched:
+            if await self.probe(service, shard):
+                return shard
+        return None
 
     def has_served(self, served: int | Process, since_ns: int) -> bool:
         """Return whether a probe of this shard or service was sent after `since_ns`, and acknowledged."""
@@ -89,7 +109,7 @@ class Prober:
 
         async def is_decided() -> bool:
             for shard in set(list_unserved(shards)).difference(self._watched):
-                await asyncio.gather(*(self._probe(service, shard, 0) for service in self.addresses))
+                await asyncio.gather(*(self.probe(service, shard) for service in self.addresses))
             return not all(each.alive for each in services) or all(self.has_served(each, since_ns) for each in expected)
 
         services = list(self.addresses)
@@ -115,26 +135,17 @@ class Prober:
             return []  # the wait has ended early, because another service has exited
         return [text, *map(escape_unprintable, service.log_tail().splitlines()[-3:])]
 
-    @asynccontextmanager
-    async def _repeat_probes(self, hold_ms: int) -> AsyncIterator[None]:
+    def _start_probes(self, tasks: Tasks, hold_ms: int) -> None:
         async def repeat(service: Process, shard: int) -> None:
             await asyncio.sleep(self.random.random() * hold_ms / 1000)  # or all slow probes would end together
             while True:
-                await self._probe(service, shard, hold_ms)
+                await self.probe(service, shard, hold_ms)
                 await asyncio.sleep(self.random.uniform(0.5, 1.5) * self.period_s)
 
-        # Not a TaskGroup, which a nemesis could not hold across its yields.
-        tasks = [asyncio.ensure_future(repeat(each, shard)) for each in self.addresses for shard in self._watched]
-        try:
-            yield
-        finally:
-            for task in tasks:
-                task.cancel()
-            for error in await asyncio.gather(*tasks, return_exceptions=True):
-                if isinstance(error, Exception):
-                    raise error
+        tasks += [asyncio.ensure_future(repeat(each, shard)) for each in self.addresses for shard in self._watched]
 
-    async def _probe(self, service: Process, shard: int, hold_ms: int) -> None:
+    async def probe(self, service: Process, shard: int, hold_ms: int = 0) -> bool:
+        """Send one probe, on which the service is to work for `hold_ms`. Return whether it was acknowledged."""
         url = f"http://{self.addresses[service]}/probe/{shard}" + (f"?hold_ms={hold_ms}" if hold_ms else "")
         sent_ns = time.monotonic_ns()
         try:
@@ -142,11 +153,11 @@ class Prober:
                 body = await response.read()
         except (aiohttp.ClientError, TimeoutError) as error:
             self._refusals[service] = f"none ({str(error) or 'timeout'})"
-            return
+            return False
         if response.status != 200 or not (fence := FENCE.fullmatch(body)):
             hint = ", which is not a fence" * (response.status == 200)
             self._refusals[service] = f"{response.status} {body[:80].decode(errors='replace').strip()!r}{hint}"
-            return
+            return False
         if service.started_ns not in (starts := self._starts.setdefault(service, [])):
             starts.append(service.started_ns)
         for each in (shard, service):
@@ -154,3 +165,22 @@ class Prober:
         held_ms = hold_ms if time.monotonic_ns() - sent_ns >= hold_ms * MS else 0  # a service may ignore the parameter
         process = f"{service.name}/{len(starts)}"
         self.recorder.note(ACK, shard=shard, fence=int(fence[1]), process=process, sent_ns=sent_ns, held_ms=held_ms)
+        if int(fence[1]) > self._fences.setdefault(shard, int(fence[1])):
+            self._fences[shard] = int(fence[1])
+            others = (each for each in self.addresses if each is not service)
+            self._tasks += [asyncio.ensure_future(self.probe(each, shard)) for each in others]
+        return True
+
+
+@asynccontextmanager
+async def cancel_on_exit() -> AsyncIterator[Tasks]:
+    """Yield a list for tasks, which end with the block. Unlike a TaskGroup, a nemesis can hold it across its yields."""
+    tasks: Tasks = []
+    try:
+        yield tasks
+    finally:
+        for task in tasks:
+            task.cancel()
+        for error in await asyncio.gather(*tasks, return_exceptions=True):
+            if isinstance(error, Exception):
+                raise error

@@ -56,7 +56,8 @@ async def test_run_stops_without_a_verdict_if_toxiproxy_fails(
 @pytest.mark.process
 async def test_counters_in_three_languages_serve_one_namespace_through_faults(tmp_path: Path) -> None:
     """A short form of the scenario, with one replica. `make faults ONLY=three-languages` runs all of it."""
-    faults = (then("handoff", "a2", 0), then("polls", "s3", 3, mode="black_hole"), then("pause", "s1", 4.5))
+    moves = then("move", "a3", 0, hold_ms=1500), then("handoff", "a2", 0)
+    faults = (*moves, then("polls", "s3", 3, mode="black_hole"), then("pause", "s1", 4.5))
     report = await run(tmp_path, evolve(THREE_LANGUAGES, replicas=1, faults=faults, settle_s=300), lambda _: None)
     assert report.problems == []
     assert report.results[0].stats["slow_probes"]

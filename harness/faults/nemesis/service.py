@@ -1,15 +1,22 @@
-"""Faults of a sharded service: handoffs during long requests, broken polls, and a new cluster."""
+"""Faults of a sharded service: moves and handoffs during long requests, broken polls, and a new cluster."""
 
+import asyncio
 import shutil
+import time
 from collections.abc import Callable
+from functools import partial
 
-from harness.cluster.processes import kill_all
+from callboard.transport import StatusError
+from harness.cluster.processes import kill_all, wait_until
 from harness.faults.links import DOWNSTREAM, REPLY_S, UPSTREAM, Link
 from harness.faults.nemesis.network import degrade, wait_responsive
 from harness.faults.nemesis.registry import Choice, Course, Nemesis, NoEffectError, Number
 from harness.faults.schedules import FaultSpec, Schedule
 from harness.faults.world import World, join_names
+from harness.workloads.probes import HOLD_MS_MAX, cancel_on_exit
 
+HEAD_START_S = 0.15
+"""The time for a slow probe to reach its service before its shard moves."""
 POLL_FAULTS: dict[str, Callable[[Link, int], None]] = {
     "black_hole": lambda link, _: link.silence(),
     "refuse": lambda link, _: link.refuse(),
@@ -17,6 +24,38 @@ POLL_FAULTS: dict[str, Callable[[Link, int], None]] = {
     "late_replies": lambda link, latency_ms: link.delay(latency_ms),
     "late_requests": lambda link, latency_ms: link.delay(latency_ms, stream=UPSTREAM),
 }
+
+
+@Nemesis(hits="agents", single=True, parameters={"hold_ms": Number((1500, 5000), minimum=1, maximum=HOLD_MS_MAX)})
+async def move(spec: FaultSpec, world: World) -> Course:
+    """Move one shard to the next agent, just after a probe of it has begun that lasts for `hold_ms`."""
+    # The former owner keeps other shards, so its replies keep bringing later deadlines, which are not for this shard.
+    cluster, prober = world.cluster, world.prober
+    assert prober
+    services = {agent: cluster.services[name] for name, agent in cluster.schedule.agent_names.items()}
+    agents = list(services)
+    next_agent = agents[(agents.index(spec.target) + 1) % len(agents)]
+    old, new = services[spec.target], services[next_agent]
+    yield spec.target
+    if (shard := await prober.find_shard(old)) is None:
+        raise NoEffectError(f"{old.name} served no shard")
+
+    async def time_probe() -> float:
+        sent_s = time.monotonic()
+        await prober.probe(old, shard, int(spec.parameters["hold_ms"]))
+        return time.monotonic() - sent_s
+
+    async with cancel_on_exit() as tasks:
+        tasks.append(working := asyncio.ensure_future(time_probe()))
+        await asyncio.sleep(HEAD_START_S)
+        try:
+            await cluster.move_shard(shard, next_agent)
+        except StatusError as error:
+            raise NoEffectError(f"the leader did not move shard {shard}: {error}") from None
+        what = f"{new.name} serves shard {shard}"
+        await wait_until(partial(prober.probe, new, shard), deadline_s=cluster.schedule.settle_s, what=what)
+        worked_s = await working
+    yield f"shard {shard} moved to {new.name}; {old.name} worked on a probe of it for {worked_s:.1f} s"
 
 
 @Nemesis(hits="agents", single=True, restarts=True)
@@ -48,7 +87,7 @@ async def polls(spec: FaultSpec, world: World) -> Course:
     async with degrade([link], lambda each: inject(each, latency_ms)):
         if await link.is_responsive():
             raise NoEffectError("the agent still answers promptly through the link")
-        yield f"the agent answered through the link before, and now not within {REPLY_S:g} s"
+        yield f"{spec.parameters['mode']}: the agent answered before, now not in {REPLY_S:g} s"
 
 
 def _find_replacement_problem(spec: FaultSpec, schedule: Schedule) -> str:

@@ -129,6 +129,8 @@ def iter_remarks(results: dict[str, Any]) -> Iterator[str]:
         yield f"Sampled actor ids with two owners: {ids} of {len(SAMPLED_IDS)}{duration}"
     elif stats["faults"].get("handoff") and not results["results"][0]["stats"].get("slow_probes"):
         yield "The service ignores `hold_ms`, so this run has not checked that a release waits for running requests."
+    if not schedule["hosts"] and any(each["verdict"] == "invalid" for each in results["results"][:2]):
+        yield "The run has skipped any faults that were to follow its first violation."
     if times := [f"{name} {each:.1f} s" for name, times_s in results["recovery_s"].items() for each in times_s]:
         yield f"Recovery times: {', '.join(times)}."
     if schedule["policy"] == "barrier":

@@ -38,6 +38,21 @@ MISTAKES = {
     "service_releases_during_a_request": Mistake(
         "holding = self._serving | self._running.keys()", "holding = self._serving", "shard_owner", shards.HOLDING_RULE
     ),
+    "service_has_one_deadline": Mistake(
+        "for shard in self._serving:", "for shard in self._grants:", "shard_owner", shards.LONG_REQUEST_RULE
+    ),
+    "service_takes_zero_for_missing": Mistake(
+        'reply["valid_ms"] / 1000', '(reply["valid_ms"] or 5000) / 1000', "shard_owner", shards.VALIDITY_RULE
+    ),
+    "service_extends_after_an_error": Mistake(
+        "if reply is None:",
+        "if reply is None:\n"
+        "                fences = {shard: self._grants[shard].fence for shard in self._serving}\n"
+        "                self._adopt(fences, (time.monotonic() + 2, time.time() + 2))\n"
+        "            if reply is None:",
+        "shard_owner",
+        shards.DEADLINE_RULE,
+    ),
     "service_keeps_its_first_fence": Mistake(
         " or self._grants[shard].fence != fence", "", "shard_owner", shards.FENCE_RULE
     ),

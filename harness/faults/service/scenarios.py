@@ -24,24 +24,24 @@ DEFAULT = Schedule(
     0,
     (
         # Only the first violation is diagnosed, so each fault comes before those that need more rules to hold.
-        then("handoff", "a1", 0),
+        then("move", "a1", 0, hold_ms=1500),  # the probe ends before the shard's deadline
         then("handoff", "a2", 0),
         then("polls", "s1", 4, mode="black_hole"),
         then("polls", "s2", 5, mode="late_replies"),
+        then("move", "a3", 0, hold_ms=5000),  # the probe outlasts it, even if `release` extends it
+        then("partition", "a1", 3),
+        then("kill", "a2", 4),
         then("polls", "s3", 3, mode="lost_replies"),
         then("polls", "s1", 3, mode="late_requests"),
         then("pause", "s2", 4.5),
-        then("kill", "s3", 1),
+        then("kill", "s3", 0.3),  # its successor gets status 409 until the deadline
         then("pause", "a1", 4.5),
-        then("kill", "a2", 4),
         then("pause", "a3,s3", 4.5),
         then("kill", "a1,s1", 1),
-        then("partition", "a2", 3),
         then("kill", "leader", 1),
         then("pause", "replica-1,replica-2", 4),
     ),
-    "Shards are handed off during long requests, polls are cut and delayed, and services, agents and replicas freeze "
-    "and crash",
+    "Shards move during long requests, polls are cut and delayed, and services, agents and replicas freeze and crash",
     hosts=0,
     workloads=(),
     settle_s=40,

@@ -10,7 +10,7 @@ from harness.checkers.history import History, Note, RecordedFault, save
 from harness.checkers.processes import MS
 from harness.checkers.verdict import Verdict
 from harness.faults.report.terminal import describe_run
-from harness.faults.runner import HISTORY, SCHEDULE, RunReport
+from harness.faults.runner import HISTORY, SCHEDULE, RunReport, find_gaps
 from harness.faults.schedules import save as save_schedule
 from harness.faults.service.scenarios import DEFAULT
 
@@ -55,9 +55,12 @@ def test_a_late_reply_to_an_earlier_probe_is_no_overlap(late: Note) -> None:
         (ack("s1/1", 1, 4000), fault("pause", "a1,s1"), shards.DEADLINE_RULE),
         (ack("s1/1", 1, 3100), fault("polls", "s1", mode="black_hole"), shards.SENDING_RULE),
         (ack("s1/1", 1, 5900), fault("polls", "s1", mode="late_replies"), shards.SENDING_RULE),
-        (ack("s1/1", 1, 4000), fault("polls", "s3", mode="black_hole"), shards.OMITTED_RULE),
-        (ack("s1/1", 1, 4000), fault("partition", "a1"), shards.OMITTED_RULE),
-        (ack("s1/1", 1, 5000), fault("handoff", "a1"), shards.FENCE_RULE),
+        (ack("s1/1", 1, 3002), fault("polls", "s3", mode="black_hole"), shards.OMITTED_RULE),
+        (ack("s1/1", 1, 3002), fault("move", "a1"), shards.OMITTED_RULE),
+        (ack("s1/1", 1, 3002), fault("partition", "a1"), shards.VALIDITY_RULE),
+        (ack("s1/1", 1, 3600), fault("handoff", "a1"), shards.FENCE_RULE),
+        (ack("s1/1", 1, 600, held_ms=5000), fault("move", "a1"), shards.LONG_REQUEST_RULE),
+        (ack("s1/1", 1, 2600, held_ms=5000), fault("move", "a1"), shards.HOLDING_RULE),
         (ack("s1/1", 1, 2900, held_ms=800), fault("handoff", "a1"), shards.HOLDING_RULE),
     ],
 )
@@ -66,7 +69,8 @@ def test_an_overlap_names_the_shard_both_processes_the_fault_and_the_rule(
 ) -> None:
     result = shards.check_one_owner(History(faults=(active,), notes=(*MOVE, stale, ack("s2/1", 2, 4100))))
     assert result.verdict is Verdict.INVALID
-    for words in ("shard 3 had two owners, s1/1 and s2/1", f"the fault: {active.kind}", f"of {active.target}", rule):
+    owners = "shard 3 had two owners: s1/1 served it", "after s2/1 had begun"
+    for words in (*owners, f"the fault: {active.kind}", f"of {active.target}", rule):
         assert words in "\n".join(result.explanation)
 
 
@@ -83,6 +87,13 @@ def test_a_service_that_never_serves_or_never_loses_a_shard_does_not_pass() -> N
     faults = (fault("kill", "a1"), fault("pause", "s2"), fault("kill", "replica-2"))
     idle = list(shards.find_idle_faults(History(faults=faults, notes=MOVE)))
     assert idle == ["no shard of s2 moved, in spite of the pause of s2"]
+
+
+@pytest.mark.parametrize(
+    ("last", "may_skip"), [(ack("s2/1", 2, 4000), False), (ack("s1/1", 1, 4000), True), (ack("s3/1", 2, 4000), True)]
+)
+def test_only_a_violation_excuses_the_remaining_faults(last: Note, *, may_skip: bool) -> None:
+    assert bool(list(find_gaps(History(notes=(*MOVE, last)), DEFAULT))) != may_skip
 
 
 @pytest.mark.slow

@@ -6,10 +6,12 @@ from pathlib import Path
 from random import Random
 
 import pytest
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
 from attrs import evolve
 
 from harness.checkers.history import Recorder
-from harness.checkers.shards import check_served
+from harness.checkers.shards import check_served, find_overlaps, list_acks
 from harness.cluster.agents import ServiceProcess
 from harness.cluster.processes import HOST, PortLease, Process, wait_until
 from harness.faults.scenarios import SCENARIOS, on
@@ -63,6 +65,22 @@ def test_an_invalid_schedule_of_a_service_is_rejected(schedule: Schedule, compla
 def test_each_mistake_fits_the_example(name: str, tmp_path: Path) -> None:
     source = (write_broken_counter(name, tmp_path / "broken") / "lease.py").read_text()
     assert compile(source, name, "exec")
+
+
+async def test_a_former_owner_is_asked_as_soon_as_the_next_one_has_answered(tmp_path: Path) -> None:
+    async def answer(request: web.BaseRequest) -> web.Response:
+        return web.Response(text=fences[request.url.port])
+
+    old, new, recorder = Process("s1", [], tmp_path), Process("s2", [], tmp_path), Recorder()
+    async with RawTestServer(answer) as first, RawTestServer(answer) as second:
+        fences = {first.port: "1", second.port: "refused"}
+        addresses = {old: f"{HOST}:{first.port}", new: f"{HOST}:{second.port}"}
+        prober = Prober(addresses, 1, recorder, Random(1), period_s=3600)  # so no regular probe finds the overlap
+        async with prober.keep_probing():
+            await wait_until(lambda: prober.has_served(old, 0), what="the first probe")
+            fences[second.port] = "2"
+            assert await prober.probe(new, 0)
+            await wait_until(lambda: bool(find_overlaps(list_acks(recorder.history()))), what="the overlap")
 
 
 @pytest.mark.slow
