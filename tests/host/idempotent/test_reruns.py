@@ -156,6 +156,22 @@ async def test_stored_exception_does_not_cancel_the_other_reruns_of_its_group_fo
         assert [await office.client.actor(Card, step).read() for step in "abc"] == [1, 1, 1]
 
 
+@pytest.mark.slow
+async def test_group_of_any_size_recovers_from_an_outage() -> None:
+    async def work(billing: Billing) -> None:
+        key = billing.context.derive_key("step")
+        calls = [billing.context.actor(Card, str(each), idempotency_key=key).charge() for each in range(40)]
+        if Billing.attempts == 1:  # each exception is stored, and fails the attempt
+            raise ExceptionGroup("declined", await asyncio.gather(*calls, return_exceptions=True))
+        async with asyncio.TaskGroup() as group:  # a stored exception would cancel all reruns
+            for call in calls:
+                group.create_task(call)
+
+    async with Office(work, outages=40) as office:
+        Card.wait_s = 0.2
+        assert (await office.bill(wait_ms=5_000), Billing.attempts) == ((0, 1), 2)
+
+
 async def test_crash_costs_only_an_attempt() -> None:
     async with Office(sell, outages=1, hosts=2) as office:
         assert await office.bill(wait_ms=100) == (0, 0)
@@ -199,10 +215,10 @@ async def deliver_late(monkeypatch: pytest.MonkeyPatch) -> tuple[int, int]:
     """Hold back the second attempt's call, until the third has caught the first one's exception and committed."""
 
     async def call(dispatcher: Dispatcher, invocation: Invocation) -> bytes:
-        if invocation.tickets and not late:
+        if invocation.ticket and not late:
             late.append((dispatcher, copy(invocation)))
             raise KeyError("the attempt ends, while its call is still on its way")
-        invocation.tickets = ()  # as after a move
+        invocation.ticket = b""  # as after a move
         return await original(dispatcher, invocation)
 
     async def work(billing: Billing) -> None:

@@ -14,7 +14,8 @@ from callboard.testing import ActorTestCluster
 pytestmark = pytest.mark.virtual_time
 
 DELIVERIES = ["message", "reminder"]
-REPEATED = [*DELIVERIES, "idempotent", "read_only", "read_only_stream"]
+READS = ["read_only", "read_only_stream"]
+REPEATED = [*DELIVERIES, "idempotent", *READS]
 NEEDS_KEY = r"may run again, and would repeat its call to Account\.pay: pass `idempotency_key=`"
 
 type Work = Callable[[RawJob], Awaitable[object]]
@@ -68,6 +69,9 @@ class RawJob(Actor):
     async def leave_task(self) -> None:
         self.leftover = asyncio.create_task(self.pay(1))
 
+    async def start_task(self) -> None:
+        self.context.start_task(self.pay())
+
 
 class Job(RawJob):
     steps = persistent(int)
@@ -116,13 +120,31 @@ async def test_call_without_a_key_is_refused_and_reported(route: str, work: Work
     assert len(problem) < 400  # doctor shortens longer ones, and the remedy comes last
 
 
+@pytest.mark.parametrize("route", READS)
+@pytest.mark.parametrize("work", [RawJob.pay, RawJob.leave_task, RawJob.start_task])
+async def test_background_task_of_a_read_follows_its_rule(route: str, work: Work) -> None:
+    async def start(job: RawJob) -> None:
+        job.context.start_task(work(job))
+
+    trial = Trial()
+    with pytest.raises(RuntimeError, match=rf"Job/job\.{route} {NEEDS_KEY}"):
+        await trial.run(route, start)
+    assert (trial.paid, len(trial.problems)) == (0, 1)
+
+
+@pytest.mark.parametrize("route", [*DELIVERIES, "idempotent"])
+async def test_background_task_that_waits_for_a_commit_needs_no_key(route: str) -> None:
+    await (trial := Trial()).run(route, RawJob.start_task)
+    assert (trial.paid, trial.problems) == (1, [])
+
+
 @pytest.mark.parametrize("route", REPEATED)
-async def test_waived_calls_reads_and_background_tasks_need_no_key(route: str) -> None:
+async def test_waived_calls_and_reads_need_no_key(route: str) -> None:
     async def work(job: RawJob) -> None:
         account = job.context.actor(Account, "ann")
         assert ([each async for each in account.list_prices()], await account.read()) == ([500], 0)
         await job.context.actor(Account, "ann", idempotency_key=None).pay()
-        job.context.start_task(job.pay())
+        job.context.start_task(job.context.actor(Account, "ann", idempotency_key=None).pay())
 
     await (trial := Trial()).run(route, work)
     assert (trial.paid, trial.problems) == (2, [])

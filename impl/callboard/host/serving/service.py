@@ -108,7 +108,7 @@ class _CallHandler:
             self.unread_bytes,
             request.chosen_digest,
             request.renews_receipt,
-            request.tickets,
+            request.ticket,
         )
         if self._problem or (left_ms <= 0 and transit_ms):
             text = self._problem or "the call reached its host too late to start before the deadline"

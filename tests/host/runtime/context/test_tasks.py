@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 import pytest
 
 from callboard.host import Actor, ActorFailedError, CallError, entries, method, persistent
-from callboard.host.runtime.context import task_failures
+from callboard.host.runtime.context import task_failures, tasks
 from callboard.testing import ActorTestCluster, Workload, check_workload
 
 pytestmark = pytest.mark.virtual_time
@@ -238,6 +238,59 @@ async def test_hook_that_holds_up_its_task_is_explained(caplog: pytest.LogCaptur
             await cluster.client.actor(Assistant, "a").ask()
         await cluster.advance(10_000)
     assert caplog.text.count(REMEDY) == 1
+
+
+class Job(Actor):
+    """Its timer or reminder starts a task, and waits for an event that the task or a caller sets."""
+
+    is_done = persistent(bool)
+
+    async def on_activate(self) -> None:
+        self.approved = asyncio.Event()
+
+    @method
+    async def plan(self, route: str) -> None:
+        if route == "timer":
+            self.context.start_timer("work", self.work, due_ms=0)
+        else:
+            await self.context.remind("work", due_ms=0)
+
+    async def on_reminder(self, name: str, payload: bytes) -> None:
+        await self.work()
+
+    async def work(self) -> None:
+        self.context.start_task(self.approve())
+        await self.approved.wait()
+        self.is_done = True
+
+    @method(interleave=True)
+    async def approve(self) -> None:
+        self.approved.set()
+
+    @method
+    async def check(self) -> bool:
+        return self.is_done
+
+
+@pytest.mark.parametrize("route", ["timer", "reminder"])
+async def test_turn_without_a_deadline_that_holds_up_its_task_is_reported(
+    route: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It must not fail, because until `approve` arrives, it cannot be told from one that waits for its task."""
+    monkeypatch.setattr(tasks, "REPORTED_AFTER_MS", 30_000, raising=False)
+    async with ActorTestCluster([Job]) as cluster:
+        job, runtime = cluster.client.actor(Job, "a"), cluster.hosts["host-1"]._runtime
+        await job.plan(route)
+        await cluster.advance(100)
+        errors = await asyncio.gather(job.check(), job.check(), return_exceptions=True)  # one is shed, and one expires
+        assert [REMEDY in str(each) for each in errors] == [True, True]
+        assert runtime.describe_problems() == []
+        await cluster.advance(25_000)
+        [problem] = runtime.describe_problems()
+        assert (problem.startswith(f"Job/a.{route} 'work'"), REMEDY in problem) == (True, True)
+        await job.approve()
+        assert await job.check()
+        assert runtime.describe_problems() == []
 
 
 @pytest.mark.parametrize("kind", [Agent, PipelinedAgent])

@@ -1,11 +1,13 @@
 """Tests an actor's timers."""
 
 import asyncio
+from collections.abc import AsyncGenerator
+from contextlib import suppress
 from unittest.mock import Mock
 
 import pytest
 
-from callboard.host import Actor, DeactivationReason, method
+from callboard.host import Actor, ActorFailedError, DeactivationReason, method, persistent
 from callboard.host.runtime.context.timers import Timers
 from callboard.testing import ActorTestCluster
 from callboard.testing.virtual_time import advance, compute
@@ -143,3 +145,54 @@ async def test_replaced_or_cancelled_timer_is_removed_from_mailbox(cancels: bool
     await host.begin(host.actor(Restless).start_timers(cancels))
     await advance(500)
     assert await host.actor(Restless).report() == ["tick"]
+
+
+class Bell(Actor):
+    rings = 0
+
+    def ring(self) -> None:
+        self.rings += 1
+
+    @method(interleave=True)
+    async def press(self, *, saves: bool = False, fails: bool = False) -> int:
+        for _ in range(2):
+            self.context.start_timer("ring", self.ring, due_ms=0)
+        if saves:
+            await self.context.save_state()
+        await asyncio.sleep(1)
+        if fails:
+            raise ValueError
+        return self.rings
+
+    @method(interleave=True)
+    async def listen(self) -> AsyncGenerator[int]:
+        self.context.start_timer("ring", self.ring, due_ms=0)
+        await asyncio.sleep(1)
+        yield self.rings
+
+    @method(read_only=True)
+    async def count(self) -> int:
+        return self.rings
+
+
+class StoredBell(Bell):
+    rings = persistent(int)
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("kind", [Bell, StoredBell])
+@pytest.mark.parametrize("saves", [False, True])
+@pytest.mark.parametrize("fails", [False, True])
+async def test_timer_of_an_interleaving_method_waits_for_its_commit(kind: type[Bell], saves: bool, fails: bool) -> None:
+    async with ActorTestCluster([kind]) as cluster:
+        bell = cluster.client.actor(kind, "a")
+        with suppress(ActorFailedError):
+            assert await bell.press(saves=saves, fails=fails) == saves
+        await cluster.advance(100)
+        assert await bell.count() == (saves or not fails)
+
+
+@pytest.mark.virtual_time
+async def test_timer_of_a_subscription_waits_for_no_result() -> None:
+    async with ActorTestCluster([StoredBell]) as cluster:
+        assert [each async for each in cluster.client.actor(StoredBell, "a").listen()] == [1]

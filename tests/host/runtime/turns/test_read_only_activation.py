@@ -169,6 +169,61 @@ async def test_read_is_refused_if_on_activate_would_store_or_start_something(kin
         await actor.read()
 
 
+LEFTOVERS = STARTING | {
+    "call": lambda actor: actor.context.actor(type(actor), "a").touch(),
+    "reminder": STORING["reminder"],
+}
+
+
+@pytest.mark.parametrize("kind", [Account, Raw])
+@pytest.mark.parametrize("work", ["call", "reminder", "timer", "task"])
+@pytest.mark.parametrize("wait_s", [0, 1])
+async def test_asyncio_task_of_on_activate_acts_only_for_a_writer(kind: type[Account], work: str, wait_s: int) -> None:
+    async def act(actor: Stateless) -> None:
+        if wait_s:
+            await asyncio.sleep(wait_s)
+        await LEFTOVERS[work](actor)
+
+    async def leave_task(actor: Stateless) -> None:
+        tasks.append(asyncio.create_task(act(actor)))
+
+    Stateless.hook, tasks = leave_task, []
+    async with ActorTestCluster([kind]) as cluster:
+        actor = cluster.client.actor(kind, "a")
+        with suppress(NoSuchActorError):
+            await actor.read()
+        await cluster.advance(2_000)
+        assert not await is_stored(cluster, kind)
+        await actor.touch()  # it must get an activation whose task has not failed
+        await cluster.advance(2_000)
+        assert [isinstance(each.exception(), NoSuchActorError) for each in tasks] == [True, False]
+
+
+@pytest.mark.parametrize("is_stored_first", [False, True])
+async def test_asyncio_task_of_a_read_goes_on_once_the_actor_is_stored(is_stored_first: bool) -> None:
+    async def act(actor: Stateless) -> None:
+        await actor.context.actor(Account, "a").read()
+        await actor.context.actor(Account, "b").touch()
+        await asyncio.sleep(1)
+        await actor.context.actor(Account, "a").touch()
+
+    async def leave_task(actor: Stateless) -> None:
+        if actor.context.actor_id == "a":
+            tasks.append(asyncio.create_task(act(actor)))
+
+    async with ActorTestCluster([Account]) as cluster:
+        account = cluster.client.actor(Account, "a")
+        if is_stored_first:
+            await account.leave()
+            await cluster.advance(100)
+        Stateless.hook, tasks = leave_task, []
+        await account.read()
+        await cluster.advance(100)
+        if not is_stored_first:
+            await account.touch()
+        assert await asyncio.gather(*tasks) == [None]
+
+
 @pytest.mark.parametrize("kind", [Account, Raw])
 async def test_hook_runs_for_a_read_until_the_actor_is_deleted(kind: type[Account]) -> None:
     Stateless.hook = start_task
