@@ -22,7 +22,7 @@ from tests.support.leaks import track_permits
 
 IN_USE: dict[type[Any], Callable[[Any], object]] = {
     asyncio.Lock: lambda each: each.locked(),
-    Activation: lambda each: each.waiting or each.interleaved,
+    Activation: lambda each: each.mailbox.waiting or each.turns.interleaved,
     CallStream: lambda each: each._waiting,
     Core: lambda each: each._queue or each._pending or each._linearizable_reads.waiting_count,
     EarlyCalls: lambda each: each._waiting,

@@ -1,11 +1,12 @@
 """Health reports for `callboard doctor`: lease, clock, certificate, stalls, blocking turns, failed calls and store."""
 
 from collections import Counter, deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 
 from callboard.host.client.pool import ConnectionPool
 from callboard.host.common.errors import StoreTakenError
 from callboard.host.common.limits import Stats
+from callboard.host.execution.turn import Turn
 from callboard.host.runtime.activations.activation import NAMED_MAX, Activation
 from callboard.host.settings import Endpoint
 from callboard.host.stores.base import StateStore
@@ -38,6 +39,7 @@ class Health:
         stats: Stats,
         pool: ConnectionPool,
         activations: Iterable[Activation],
+        blocking_turns: Container[Turn],
         describe_problems: Callable[[], list[str]],
         store: StateStore,
     ) -> None:
@@ -49,6 +51,7 @@ class Health:
         self._stats = stats
         self._pool = pool
         self._activations = activations
+        self._blocking_turns = blocking_turns
         self._describe_problems = describe_problems
         self._store = store
         self._samples = deque([(clock.now_ms(), 0, Counter[str]())], maxlen=RECENT_MS // SAMPLE_MS)
@@ -126,11 +129,11 @@ class Health:
         """Return the longest turns that have made calls fail. A long turn alone is fine: handlers have no deadline."""
         blocking = []
         for activation in self._activations:
-            turn = activation.running
+            turn = activation.turns.running
             if turn is None or turn.task is None:  # it has no start time before its task's first step
                 continue
-            runs_ms = now_ms - turn.since_ms
-            if turn.has_blocked_calls and runs_ms >= LONG_TURN_MS:
+            runs_ms = now_ms - turn.timing.since_ms
+            if turn in self._blocking_turns and runs_ms >= LONG_TURN_MS:
                 blocking.append(
                     actors_pb2.BlockingTurn(
                         actor_type=activation.key.actor_type,

@@ -37,6 +37,7 @@ from callboard.core.hosts.messages import SlotRun
 from callboard.host.actor.base import DeactivationReason
 from callboard.host.actor.owned import KeyActor
 from callboard.host.common.limits import RuntimeLimits, Stats
+from callboard.host.execution.turn import Cancelled
 from callboard.host.runtime.activations.activation import NAMED_MAX, Activation, describe_turns
 from callboard.host.runtime.activations.grants import Placement, iter_slots
 from callboard.host.runtime.activations.sweeper import Sweeper
@@ -77,6 +78,8 @@ class Handoff:
     _unreported: set[HeldGrant] = field(init=False, factory=set)
     _retained: dict[HeldGrant, asyncio.TimerHandle] = field(init=False, factory=dict)
     """Released grants whose actors are still running their last turn, each with its cancellation timer."""
+    _cancelled_ms: dict[Activation, int] = field(init=False, factory=dict)
+    """When an operator last cancelled the turn of a retained actor."""
 
     def handle_grant(self, effect: Granted) -> None:
         """Start serving newly granted slots."""
@@ -147,7 +150,7 @@ class Handoff:
         if not (is_swapped and self._list_arrivals(grant)):
             for activation in self._table.list_under(grant):
                 log.warning("cancelling a moved actor's turn: it took too long", turn=activation.turn_name)
-                self._stats.cancelled += activation.cancel()
+                self._stats.cancelled += activation.turns.cancel()
         self._schedule_cancellation(grant, CANCEL_RETRY_MS, is_swapped)
 
     def _list_arrivals(self, grant: HeldGrant) -> list[bool]:
@@ -162,10 +165,10 @@ class Handoff:
         """Return the running turns of moved actors as (type, id, method, elapsed ms), longest first."""
         now_ms = self._clock.now_ms()
         moved = [
-            (now_ms - turn.since_ms, each)
+            (now_ms - turn.timing.since_ms, each)
             for grant in self._retained
             for each in self._table.list_under(grant)
-            if (turn := each.busy_with) is not None and turn.since_ms
+            if (turn := each.turns.busy_with) is not None and turn.timing.since_ms
         ]
         moved.sort(key=lambda each: each[0], reverse=True)
         longest = moved[:MOVED_NAMED_MAX]
@@ -177,10 +180,10 @@ class Handoff:
         now = self._clock.now_ms()
         if activation is None or activation.grant not in self._retained:
             return
-        if activation.cancelled_ms is None or now >= activation.cancelled_ms + CANCEL_RETRY_MS:
-            activation.cancelled_ms = now
+        if (cancelled_ms := self._cancelled_ms.get(activation)) is None or now >= cancelled_ms + CANCEL_RETRY_MS:
+            self._cancelled_ms[activation] = now
             log.warning("cancelling a moved actor's turn at an operator's request", turn=activation.turn_name)
-            self._stats.cancelled += activation.cancel()
+            self._stats.cancelled += activation.turns.cancel(Cancelled.BY_OPERATOR)
 
     def cancel(self, effect: CancelTurns) -> None:
         """Cancel the turns running in these slots.
@@ -190,14 +193,13 @@ class Handoff:
         now = self._clock.now_ms()
         activations = self._table.list_busy(self._select_grants(effect.spans, effect.turns_of))
         turns = describe_turns(activations)
+        why = Cancelled.FOR_LEASE if effect.turns_of is TurnScope.ALL else Cancelled.BY_HOST
         for activation in activations:
             if activation.closing is not None:  # the others survive if the lease is renewed in time
                 activation.last_turn_ends_ms = now + (effect.lease_expires_at_ms - now) // 2
                 if isinstance(activation.actor, KeyActor):
                     self._cleaning_up.add(activation)
-            for turn in (*activation.turns, *activation.interleaved):
-                turn.lease_ends = effect.turns_of is TurnScope.ALL
-            self._stats.cancelled += activation.cancel()
+            self._stats.cancelled += activation.turns.cancel(why)
         if turns:
             log.warning("turns are cancelled: this host is about to lose their actors", turns=turns)
         self._update_pause()
@@ -218,6 +220,7 @@ class Handoff:
 
     def handle_removal(self, activation: Activation) -> None:
         """Report an ended activation, if the handoff of its slot or actor was waiting for it."""
+        self._cancelled_ms.pop(activation, None)
         if activation in self._cleaning_up:
             self._cleaning_up.remove(activation)
             self._update_pause()

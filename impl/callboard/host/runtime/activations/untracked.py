@@ -18,6 +18,8 @@ from itertools import filterfalse
 from callboard.host.actor.base import ActorContext
 from callboard.host.actor.state import PersistentAttribute
 from callboard.host.runtime.activations.activation import Activation
+from callboard.host.runtime.activations.mailbox import Mailbox
+from callboard.host.runtime.activations.running_turns import RunningTurns
 from callboard.host.runtime.isolation.isolation import Isolation
 from callboard.host.runtime.transactions.committer import Committer
 from callboard.host.runtime.transactions.entry_cache import EntryCache
@@ -35,7 +37,7 @@ TRACKED_MAX = 5_000
 
 _PARTS = frozenset(
     {ActorKey, Latch, PersistentAttribute, RetainedFields, Transaction, Writers, Staging, Committer, Receipts}
-    | {PipelinedCommitter, EntryCache, SweepClock, Isolation, asyncio.Lock, Context}
+    | {PipelinedCommitter, EntryCache, SweepClock, Isolation, Mailbox, RunningTurns, asyncio.Lock, Context}
 )
 """The classes whose instances belong to one activation for as long as it lasts."""
 

@@ -72,4 +72,4 @@ def find_step(frame: types.FrameType) -> Step | None:
 
 def is_like_interrupted(work: Any, turn: Turn) -> bool:
     """Return whether a task of a turn runs the same function as one that was interrupted, as under `gather`."""
-    return turn.interruption is not None and work.cr_code is turn.interruption.code
+    return turn.timing.interruption is not None and work.cr_code is turn.timing.interruption.code

@@ -16,7 +16,7 @@ def record_turn_stall(turn: Turn, clock: Clock, stall_ms: int) -> None:
     if not is_gc_pause(clock, stall_ms):
         stalls.warn_of_blocking("a turn", method, turn=turn.name, ms=stall_ms)
         if stall_ms >= BLOCKED_MS:
-            stalls.add(Stall(turn.stepped_ms, stall_ms, "turn", method))
+            stalls.add(Stall(turn.timing.stepped_ms, stall_ms, "turn", method))
     elif stall_ms >= BLOCKED_MS:
-        stalls.add(Stall(turn.stepped_ms, stall_ms, "gc"))
+        stalls.add(Stall(turn.timing.stepped_ms, stall_ms, "gc"))
         log.warning("the event loop stalled", during=turn.name, ms=stall_ms, cause=CAUSES["gc"])

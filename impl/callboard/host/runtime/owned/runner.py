@@ -150,7 +150,7 @@ class FunctionRunner:
     async def close(self) -> None:
         """Cancel all functions, and wait until they end or the lease expires. The lease is no longer renewed."""
         for activation in self.running:
-            activation.cancel()
+            activation.turns.cancel()
         if self.running:
             timeout_ms = self._grants.lease_remaining_ms() or self._limits.owned_cancel_ms
             await asyncio.wait(self.running.values(), timeout=timeout_ms / 1000)

@@ -15,7 +15,7 @@ from attrs import define, evolve, field
 
 from callboard.host.common.errors import MissingMessageError, StoreError
 from callboard.host.execution.scope import Scope
-from callboard.host.execution.turn import get_current_turn
+from callboard.host.execution.turn import TurnMessage, get_current_turn
 from callboard.host.runtime.transactions.committer import Committer
 from callboard.host.runtime.transactions.entry_cache import EntryCache
 from callboard.host.runtime.transactions.savepoints import Savepoint
@@ -39,7 +39,7 @@ class PipelinedCommitter(Committer):
     """None if the store lacks `peek_entries`. Reads of entries then wait for commits."""
     has_met_limit: bool = field(init=False, default=False)
     """The store has refused a savepoint of this activation for a limit."""
-    refused: MessageId | None = field(init=False, default=None)
+    refused: TurnMessage | None = field(init=False, default=None)
     """The message whose savepoint the store has refused last, or None if that was the savepoint of another turn."""
     _reads: dict[object, list[Mapping[bytes, bytes | None]]] = field(init=False, factory=dict)
     """For each read of entries in flight, the changes of the commits that were confirmed since it was sent."""
