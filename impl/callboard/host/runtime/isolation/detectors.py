@@ -1,7 +1,15 @@
 """Catches code that changes the writer's objects without being the writer.
 
-Such code cannot get them from the persistent attribute, but an index, an argument or a variable may refer to them. So a
-*detector* encodes the value before and after each of its steps.
+The problem. The persistent attribute gives such code a snapshot, but an index, an argument or a variable may still lead
+it to the writer's objects. For example, a method passes `self.cart.items` to a task, which appends to that list after
+the method has returned.
+
+The rule. A *detector* encodes the attribute before and after each step of such code. No other code runs during a step,
+so if the two encodings differ, this code has made the change. The code then fails, and the activation ends.
+
+What does not work. Comparing only before the next writer would find the change, but not the code that has made it, and
+that code may have reported a success by then. And two encodings for each step of each subscription would cost too much,
+so all subscriptions share one detector.
 """
 
 import asyncio

@@ -1,9 +1,22 @@
-"""The copies of the state that readers get, and the checks that find their changes and the code that has made them.
+"""The copies of the state that readers get, and the checks that find out who has changed one.
 
-A change of a snapshot is never stored, so the code that has made the change must fail. That code need not be the
-snapshot's own reader, because any code can reach a snapshot through an attribute or a cache. So the snapshots are
-encoded before each result, and whenever another reader or the writer resumes. If an encoding differs, the *suspects*
-are blamed: the readers, or the writer, that have run since the previous check.
+The problem. A change of a snapshot is never stored, so the code that has made the change must fail. Otherwise it would
+report a success for a change that is lost. That code need not be the reader that got the snapshot.
+
+An example. An interleaving method builds an index, `self.by_id = {each.id: each for each in self.orders}`. Those orders
+belong to the method's snapshot. Later, the writer runs `self.by_id[7].is_paid = True`, and so changes the snapshot
+instead of the state.
+
+The rule. `SnapshotChecks` tracks the snapshots to which code may still refer. It encodes them before each result, and
+whenever the running code changes from one reader to another, or between a reader and the writer. The *suspects* are the
+readers, or the writer, that have run since the previous check. If an encoding differs from the last one, the suspects
+are blamed. In the example, the only suspect is the writer.
+
+What does not work:
+
+* Checking a snapshot only for its own reader. In the example, that reader has ended, and has done nothing wrong.
+* Tracking every snapshot forever. Each check would take ever longer. A snapshot is dropped once nothing refers to its
+  objects, and beyond `CHECKED_MAX`, only those stay that a write is most likely to reach.
 """
 
 from collections.abc import Callable

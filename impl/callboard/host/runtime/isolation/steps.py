@@ -1,8 +1,15 @@
 """Runs one step of an actor's code, and attaches a detector to each task that the step starts.
 
-A *step* is what a coroutine does between two suspensions. For the length of a step, and no longer, the event loop has
-two hooks. The task factory sees the tasks of `create_task`, and wraps their coroutines. `asyncio.Task(...)` bypasses
-the factory, and shows itself only by passing its first step to `loop.call_soon`, which is therefore the second hook.
+The problem. A task that a method starts can outlive the method, and write to the state afterwards. The host must
+therefore learn of each such task, even if a library starts it, as `asyncio.gather` does. asyncio announces none.
+
+The rule. A *step* is what a coroutine does between two suspensions. For the length of a step, the event loop has two
+hooks. The first is a task factory, which sees the tasks of `create_task`, and wraps their coroutines.
+`asyncio.Task(...)` bypasses the factory, and shows itself only by passing its first step to `loop.call_soon`, which is
+therefore the second hook.
+
+What does not work. Permanent hooks would slow down every task and callback of the application, and would compete with
+the task factory that the application or a library installs.
 """
 
 import asyncio

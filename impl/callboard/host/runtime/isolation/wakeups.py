@@ -1,7 +1,14 @@
 """Notices a reader that has missed a change because it waits for an event of its own.
 
-A method changes the state, sets an event, and then awaits something. The reader wakes, finds the latest savepoint
-unchanged, and waits again. When the method saves, nothing wakes it. `wait_for_change` has no such gap.
+The problem. A method changes the state, sets an `asyncio.Event`, and then awaits something. The reader wakes, finds the
+latest savepoint unchanged, and waits for the event again. When the method saves, nothing wakes the reader, so its
+caller never learns of the change. `wait_for_change` has no such gap.
+
+The rule. A reader that has read while a writer was running gets a guard. If a savepoint then outdates that read, and
+the reader still waits for an event `WAKEUP_MS` later, it fails. A background task is only logged.
+
+What does not work. Failing every reader that stays silent would also fail those that are merely slow, such as one that
+waits for a provider. So the guard looks at what the reader is waiting for.
 """
 
 import asyncio
