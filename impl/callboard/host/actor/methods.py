@@ -360,7 +360,8 @@ def _awaits(function: Any) -> bool:
         return True  # a generator, a proxy, compiled code, or a wrapper that returns another function's coroutine
     if "YIELD_VALUE" not in dis.opmap:  # bytecode can change with any Python release; suspending is the safe answer
         return True
-    return any(each.opname == "YIELD_VALUE" for each in dis.get_instructions(function))
+    # An instruction has two bytes, and `co_code` is not specialized. `dis.get_instructions` is far slower.
+    return dis.opmap["YIELD_VALUE"] in function.__code__.co_code[::2]
 
 
 def inspect_method(actor_class: type[Actor], name: str, function: Callable[..., Any], mark: MethodOptions) -> Method:
