@@ -16,7 +16,8 @@ from callboard.util.logs import get_logger
 log = get_logger(__name__)
 
 STEP_MS = 2_000
-"""Wall clock adjustments up to this size take effect immediately."""
+"""Wall clock adjustments up to this size take effect immediately. It must be below `AHEAD_MS`, or a scan would take
+such an adjustment for a faulty clock."""
 JUMP_DELAY_MS = 300_000
 """The longest that a wall clock jump is ignored."""
 CLOCK_CHECK_MS = 5_000

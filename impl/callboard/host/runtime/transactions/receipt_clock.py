@@ -5,11 +5,13 @@ from attrs import define, field
 from callboard.system import Clock
 
 STEP_MS = 2_000
-"""Adjustments of the wall clock up to this size are trusted immediately."""
+"""Adjustments of the wall clock up to this size are trusted immediately. It must be well below `GRACE_MS`, which
+has to cover such an adjustment."""
 TRUSTED_AFTER_MS = 300_000
 """A larger step is trusted once it has been observed for this long."""
 GAP_MS_MAX = 30_000
-"""The most that the time between two readings counts for, because the clock may have been right between them."""
+"""The most that the time between two readings counts for, because the clock may have been right between them. It
+must be below `TRUSTED_AFTER_MS`, or two readings would suffice to trust a step."""
 
 
 @define(eq=False)

@@ -19,7 +19,8 @@ from callboard.system import Clock
 WAITING_MAX = 100_000
 """Once a host has this many tickets, it keeps those of no further attempt."""
 KEPT_MS = 7_200_000
-"""Tickets of this age may be dropped. A retry can wait for an hour, so a later one has probably run elsewhere."""
+"""Tickets of this age may be dropped. It must exceed the longest delay of a retry (`LOST_MAX_MS`), or a stored
+exception could fail each attempt."""
 
 
 @define(eq=False)
