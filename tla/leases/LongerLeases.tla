@@ -29,12 +29,15 @@ EXTENDS Naturals, FiniteSets, TLC
 CONSTANTS
   Hosts, Replicas,
   Served,           \* the hosts that get replies and can be removed; the others only write the record
+  MaxEpoch,
   MaxLease          \* ticks; the first lease is 1
 
 ASSUME Assert(Served \subseteq Hosts,
               "Served: add the host to Hosts too.")
 ASSUME Assert(Replicas = 1..Cardinality(Replicas),
               "Replicas: they lead in order. Number them from 1, without gaps.")
+ASSUME Assert(Cardinality(Replicas) <= MaxEpoch,
+              "Replicas: a replica acts only as the leader of an epoch. Raise MaxEpoch.")
 
 VARIABLES
   \* @owner: replica
@@ -48,15 +51,18 @@ VARIABLES
   successor,        \* its phase, the record that it read, and the ticks that it has yet to wait
   \* @owner: network
   log,              \* the committed lease and members
-  leader,           \* the replica whose commands commit, or Nobody once the cluster has stopped
+  epoch,            \* the one whose commands commit, or 0 once the cluster has stopped
   welcomes,         \* they may arrive late, repeatedly and in any order
   replyAge,         \* ticks since the newest reply to each host was sent
   ownership,        \* the store's record
   store             \* the namespace's durable store: "none", "claimed", or "any" after take-store
 
-vars == <<view, silence, found, uses, left, successor, log, leader, welcomes, replyAge, ownership, store>>
+vars == <<view, silence, found, uses, left, successor, log, epoch, welcomes, replyAge, ownership, store>>
 
-Nobody == 0
+\* Replicas lead in the order of their numbers, and then the first one leads again.
+LeaderOf(e) == ((e - 1) % Cardinality(Replicas)) + 1
+Leads(r) == epoch # 0 /\ r = LeaderOf(epoch)
+
 Higher(a, b) == IF a > b THEN a ELSE b
 Older(ticks) == IF ticks < MaxLease THEN ticks + 1 ELSE ticks
 Minus(a, b) == IF a > b THEN a - b ELSE 0
@@ -68,7 +74,7 @@ IsUnchanged(read) == ownership.owner = read.owner /\ ownership.revision = read.r
 Init ==
     /\ log = [lease |-> 1, members |-> Hosts]
     /\ store \in {"none", "claimed"}
-    /\ leader = 1
+    /\ epoch = 1
     /\ view = [r \in Replicas |-> log]
     /\ silence = [r \in Replicas |-> [h \in Served |-> 0]]
     \* The record may still cover a predecessor's longer leases, although they have expired.
@@ -86,58 +92,58 @@ Tick ==
     /\ replyAge' = [h \in Hosts |-> Older(replyAge[h])]
     /\ left' = [h \in Hosts |-> Minus(left[h], 1)]
     /\ successor' = [successor EXCEPT !.wait = Minus(@, 1)]
-    /\ UNCHANGED <<view, found, uses, log, leader, welcomes, ownership, store>>
+    /\ UNCHANGED <<view, found, uses, log, epoch, welcomes, ownership, store>>
 
 -----------------------------------------------------------------------------
-\* Replicas lead in the order of their numbers. The predecessor keeps its view, and may not notice.
+\* The predecessor keeps its view, and may not notice.
 \* @actor: replica r
 StartEpoch(r) ==
-    /\ leader # Nobody /\ r = leader + 1
-    /\ leader' = r
+    /\ epoch \in 1..(MaxEpoch - 1) /\ r = LeaderOf(epoch + 1)
+    /\ epoch' = epoch + 1
     /\ view' = [view EXCEPT ![r] = log]
     /\ silence' = [silence EXCEPT ![r] = [h \in Served |-> 0]]
     /\ UNCHANGED <<found, uses, left, successor, log, welcomes, replyAge, ownership, store>>
 
 \* @actor: replica r
 Lengthen(r) ==
-    /\ r = leader /\ store = "claimed"
+    /\ Leads(r) /\ store = "claimed"
     /\ \E lease \in (log.lease + 1)..MaxLease : log' = [log EXCEPT !.lease = lease]
     /\ view' = [view EXCEPT ![r] = log']
-    /\ UNCHANGED <<silence, found, uses, left, successor, leader, welcomes, replyAge, ownership, store>>
+    /\ UNCHANGED <<silence, found, uses, left, successor, epoch, welcomes, replyAge, ownership, store>>
 
 \* The namespace forgets which store it has, but not that it needs a durable one.
 \* @actor: replica r
 TakeStore(r) ==
-    /\ r = leader /\ store = "claimed"
+    /\ Leads(r) /\ store = "claimed"
     /\ store' = "any"
-    /\ UNCHANGED <<view, silence, found, uses, left, successor, log, leader, welcomes, replyAge, ownership>>
+    /\ UNCHANGED <<view, silence, found, uses, left, successor, log, epoch, welcomes, replyAge, ownership>>
 
 \* @actor: replica r
 Remove(r, h) ==
-    /\ r = leader /\ h \in log.members \cap Served
+    /\ Leads(r) /\ h \in log.members \cap Served
     /\ log' = [log EXCEPT !.members = @ \ {h}]
     /\ view' = [view EXCEPT ![r] = [@ EXCEPT !.members = log'.members]]
-    /\ UNCHANGED <<silence, found, uses, left, successor, leader, welcomes, replyAge, ownership, store>>
+    /\ UNCHANGED <<silence, found, uses, left, successor, epoch, welcomes, replyAge, ownership, store>>
 
 \* A welcome needs no quorum check, so a deposed leader sends them too.
 \* @actor: replica r
 SendWelcome(r, h) ==
     /\ h \in view[r].members
     /\ welcomes' = welcomes \cup {[to |-> h, lease |-> view[r].lease]}
-    /\ UNCHANGED <<view, silence, found, uses, left, successor, log, leader, replyAge, ownership, store>>
+    /\ UNCHANGED <<view, silence, found, uses, left, successor, log, epoch, replyAge, ownership, store>>
 
 \* @actor: replica r
 SendReply(r, h) ==
-    /\ r = leader /\ h \in view[r].members \cap Served
+    /\ Leads(r) /\ h \in view[r].members \cap Served
     /\ replyAge' = [replyAge EXCEPT ![h] = 0]
     /\ silence' = [silence EXCEPT ![r] = [@ EXCEPT ![h] = 0]]
-    /\ UNCHANGED <<view, found, uses, left, successor, log, leader, welcomes, ownership, store>>
+    /\ UNCHANGED <<view, found, uses, left, successor, log, epoch, welcomes, ownership, store>>
 
 -----------------------------------------------------------------------------
 \* @actor: host h
 Read(h) ==
     /\ found' = [found EXCEPT ![h] = ownership]
-    /\ UNCHANGED <<view, silence, uses, left, successor, log, leader, welcomes, replyAge, ownership, store>>
+    /\ UNCHANGED <<view, silence, uses, left, successor, log, epoch, welcomes, replyAge, ownership, store>>
 
 Offered(h) == {m.lease : m \in {x \in welcomes : x.to = h}}
 
@@ -147,7 +153,7 @@ Adopt(h, lease, record) ==
     /\ IsUnchanged(found[h])
     /\ ownership' = record
     /\ uses' = [uses EXCEPT ![h] = lease]
-    /\ UNCHANGED <<view, silence, found, left, successor, log, leader, welcomes, replyAge, store>>
+    /\ UNCHANGED <<view, silence, found, left, successor, log, epoch, welcomes, replyAge, store>>
 
 \* A joining host writes the record of its welcome. This drops a predecessor's lease.
 \* @actor: host h
@@ -167,13 +173,13 @@ RecordLease(h) ==
 UseWithoutStore(h) ==
     /\ store = "none"
     /\ \E lease \in Offered(h) : lease > uses[h] /\ uses' = [uses EXCEPT ![h] = lease]
-    /\ UNCHANGED <<view, silence, found, left, successor, log, leader, welcomes, replyAge, ownership, store>>
+    /\ UNCHANGED <<view, silence, found, left, successor, log, epoch, welcomes, replyAge, ownership, store>>
 
 \* The reply may be older than the welcome.
 \* @actor: host h
 RecvReply(h) ==
     /\ left' = [left EXCEPT ![h] = Higher(@, Minus(uses[h], replyAge[h]))]
-    /\ UNCHANGED <<view, silence, found, uses, successor, log, leader, welcomes, replyAge, ownership, store>>
+    /\ UNCHANGED <<view, silence, found, uses, successor, log, epoch, welcomes, replyAge, ownership, store>>
 
 -----------------------------------------------------------------------------
 \* A host of the successor reads the record for its hello.
@@ -181,13 +187,13 @@ RecvReply(h) ==
 SuccessorReads ==
     /\ successor.phase = "absent"
     /\ successor' = [successor EXCEPT !.phase = "read", !.read = ownership]
-    /\ UNCHANGED <<view, silence, found, uses, left, log, leader, welcomes, replyAge, ownership, store>>
+    /\ UNCHANGED <<view, silence, found, uses, left, log, epoch, welcomes, replyAge, ownership, store>>
 
 \* The successor's own lease is the shortest, as after restoring the oldest backup.
 \* @actor: environment
 SuccessorClaims ==
     /\ successor.phase = "read"
-    /\ leader' = Nobody
+    /\ epoch' = 0
     /\ successor' = [successor EXCEPT !.phase = "claimed", !.wait = successor.read.lease]
     /\ UNCHANGED <<view, silence, found, uses, left, log, welcomes, replyAge, ownership, store>>
 
@@ -200,13 +206,13 @@ SuccessorWrites ==
                 /\ successor' = [successor EXCEPT !.phase = "owns"]
            ELSE /\ successor' = [successor EXCEPT !.phase = "absent"]
                 /\ UNCHANGED ownership
-    /\ UNCHANGED <<view, silence, found, uses, left, log, leader, welcomes, replyAge, store>>
+    /\ UNCHANGED <<view, silence, found, uses, left, log, epoch, welcomes, replyAge, store>>
 
 \* The successor's first host has no store, so it waits only for the lease in its backup.
 \* @actor: environment
 SuccessorSkipsStore ==
     /\ successor.phase = "absent" /\ store = "none"
-    /\ leader' = Nobody
+    /\ epoch' = 0
     /\ successor' = [successor EXCEPT !.phase = "owns", !.wait = 1]
     /\ UNCHANGED <<view, silence, found, uses, left, log, welcomes, replyAge, ownership, store>>
 
@@ -232,6 +238,6 @@ StoreCoversLeases == \A h \in Hosts : uses[h] <= ownership.lease
 TypeOK ==
     /\ log.lease \in 1..MaxLease /\ log.members \subseteq Hosts
     /\ store \in {"none", "claimed", "any"}
-    /\ leader \in Replicas \cup {Nobody}
+    /\ epoch \in 0..MaxEpoch
     /\ \A h \in Hosts : uses[h] \in 0..log.lease /\ left[h] \in 0..uses[h]
 =============================================================================
