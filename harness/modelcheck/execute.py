@@ -4,6 +4,7 @@ import hashlib
 import json
 import os
 import re
+import signal
 import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor, as_completed
@@ -78,6 +79,20 @@ def available_cores() -> int:
     return os.process_cpu_count() or 1
 
 
+def interrupt_on_termination() -> None:
+    """Treat SIGTERM and SIGHUP like Ctrl-C. TLC runs in its own process group, and would otherwise survive them."""
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # nohup ignores it
+        signal.signal(signal.SIGHUP, signal.default_int_handler)
+
+
+def run_task(task: Task, tools: Tools, build: Path, stop: threading.Event) -> Outcome:
+    """Return a task's outcome from the cache in `build`, or else run TLC until it ends or `stop` is set."""
+    output_file = build / f"{task.job.label}.out"
+    run = load_cached(task.job, tools, output_file) or run_uncached(task.job, tools, output_file, stop)
+    return Outcome(task, run, task.check(run))
+
+
 def execute(
     tasks: Sequence[Task], tools: Tools, build: Path, cores: int, ended: Callable[[Outcome], None] = lambda _: None
 ) -> list[Outcome]:
@@ -96,9 +111,7 @@ def execute(
     stop = threading.Event()
 
     def run(task: Task) -> Outcome:
-        output_file = build / f"{task.job.label}.out"
-        result = load_cached(task.job, tools, output_file) or run_uncached(task.job, tools, output_file, stop)
-        outcome = Outcome(task, result, task.check(result))
+        outcome = run_task(task, tools, build, stop)
         ended(outcome)
         return outcome
 

@@ -1,6 +1,7 @@
 """Formats model checking results as a table or as JSON."""
 
 import json
+import os
 from collections.abc import Iterable, Sequence
 from typing import Any
 
@@ -9,8 +10,12 @@ from rich.table import Table
 from rich.text import Text
 
 from harness.modelcheck.execute import Outcome
+from harness.modelcheck.verdict import CAUSES
 
 HEADINGS = ("module", "config", "property", "result", "generated", "distinct", "depth", "time")
+NARROW_HEADINGS = ("config", "result", "distinct", "time")
+FULL_WIDTH = 130
+"""Columns. In a narrower terminal, the names would be cut short if the table had every heading."""
 
 
 def format_result(outcome: Outcome) -> str:
@@ -45,14 +50,15 @@ def sort_outcomes(outcomes: Iterable[Outcome]) -> list[Outcome]:
 
 def print_table(outcomes: Sequence[Outcome], console: Console) -> None:
     """Print one row per run, followed by the summary."""
-    table = Table(*HEADINGS, title="Model checking", title_justify="left")
-    for column in table.columns[4:]:
-        column.justify = "right"
-        column.no_wrap = True
+    headings = HEADINGS if console.width >= FULL_WIDTH else NARROW_HEADINGS
+    table = Table(title="Model checking", title_justify="left")
+    for heading in headings:
+        is_number = HEADINGS.index(heading) > HEADINGS.index("result")
+        table.add_column(heading, justify="right" if is_number else "left", no_wrap=is_number, overflow="fold")
     for outcome in sort_outcomes(outcomes):
-        cells = _format_cells(outcome)
-        style = "green" if outcome.verdict.ok else "bold red"
-        table.add_row(*cells[:3], Text(cells[3], style=style), *cells[4:])
+        cells = dict(zip(HEADINGS, map(Text, _format_cells(outcome)), strict=True))
+        cells["result"].stylize("green" if outcome.verdict.ok else "bold red")
+        table.add_row(*(cells[heading] for heading in headings))
     console.print(table)
     for line in format_summary(outcomes):
         console.print(line, highlight=False, markup=False)
@@ -71,13 +77,18 @@ def format_summary(outcomes: Sequence[Outcome]) -> list[str]:
     repeated = sum(o.run.repeated for o in outcomes)
     if repeated:
         lines.append(f"{repeated} of them cached from earlier runs of the same specification (in .build/modelcheck)")
-    for outcome in bad:
-        lines += [
-            f"{outcome.verdict.cause} {outcome.task.module} {outcome.task.name}: {text} ({outcome.run.output_file})"
-            for text in outcome.verdict.surprises
-        ]
-    if any(outcome.verdict.cause == "STALE COUNT" for outcome in bad):
-        lines.append("A stale count is no violation. If you have changed the model on purpose, add --update-counts.")
+    for cause in reversed(CAUSES):  # the worst comes last, where the reader's terminal still shows it
+        found = [each for each in bad if each.verdict.cause == cause]
+        for outcome in found:
+            heading, surprises = f"{cause} {outcome.task.module} {outcome.task.name}", outcome.verdict.surprises
+            if cause == "STALE COUNT":
+                lines.append(f"{heading}: {surprises[0]}")
+            else:
+                lines += [f"{heading}: {text} ({os.path.relpath(outcome.run.output_file)})" for text in surprises]
+        if found and cause == "STALE COUNT":
+            lines.append("A stale count is no violation. After a deliberate change, add --update-counts.")
+        elif found and cause == "BROKEN GUARANTEE":
+            lines.append(f"For the steps, run: python -m harness.modelcheck --explain {found[0].task.name}")
     if late:
         names = ", ".join(f"{o.task.module} {o.task.name} (timed out after {o.task.job.timeout_s:.0f} s)" for o in late)
         lines.append(f"NOT FINISHED: {names}. Run again when the machine is less busy.")

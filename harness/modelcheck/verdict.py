@@ -1,6 +1,6 @@
 """Compares TLC results with the manifest's expectations."""
 
-from typing import Literal
+from typing import Literal, get_args
 
 import attrs
 
@@ -10,7 +10,9 @@ from harness.modelcheck.manifest import Config
 from harness.modelcheck.tlc import Run, find_violated
 from harness.modelcheck.tools import PINNED_TLC_REVISION, TlaError
 
-type Cause = Literal["BROKEN GUARANTEE", "BROKEN LEMMA", "STALE COUNT", "SURPRISE"]
+type Cause = Literal["BROKEN GUARANTEE", "SURPRISE", "BROKEN LEMMA", "STALE COUNT"]
+CAUSES: tuple[Cause, ...] = get_args(Cause.__value__)
+"""The worst first."""
 
 
 @attrs.frozen
@@ -113,5 +115,5 @@ def _count_changes(config: Config, run: Run) -> list[str]:
         if expected is None and field != "depth":
             surprises.append(f"the manifest has no count of {field} states (found {got}; --update-counts writes it)")
         elif expected is not None and expected != got:
-            surprises.append(f"{field} is {got}, but the manifest says {expected} (no property is violated)")
+            surprises.append(f"{field} is {got}, but the manifest says {expected}")
     return surprises

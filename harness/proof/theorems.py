@@ -5,20 +5,20 @@ Each theory lists a module's lemmas, constants and variable shapes. tla/Proofs.m
 
 import subprocess
 import sys
-import textwrap
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor
-from itertools import chain
 from pathlib import Path
 
 import click
 import z3
 
+from harness.modelcheck.execute import execute
+from harness.modelcheck.guarantees import BUILD, Model, wrap
 from harness.modelcheck.lemmas import find_lemmas
 from harness.modelcheck.lint import require_clean
 from harness.modelcheck.manifest import Mutant, load_suite
-from harness.modelcheck.tools import TlaError
+from harness.modelcheck.tools import TlaError, find_tools
 from harness.proof.obligations import Theory, find_gap_after, prove
 from harness.proof.shapes import NUMBER, TEXT, TRUTH, Shape, function, growing, messages, one, record, subset
 from harness.proof.symbols import EnumeratedSet, Function, Kind, SymbolicSet, numbers
@@ -202,12 +202,14 @@ def retained() -> Theory:
 PAGE = TLA / "Placement.smt2"
 """The hand-written SMT-LIB proof of the one-page specification, Placement.tla."""
 SOLVERS = ("z3", "cvc5")
+MODEL_TIMEOUT_S = 300
+"""For each model in which TLC looks for a violation after a proof has failed."""
 
 
-def run_solver(solver: str) -> list[str]:
-    """Return a solver's result for each query in `PAGE`."""
+def run_solver(solver: str, page: Path = PAGE) -> list[str]:
+    """Return a solver's result for each query in an SMT-LIB file."""
     if solver == "z3":
-        command = [Path(sys.executable).with_name("z3"), PAGE]
+        command = [Path(sys.executable).with_name("z3"), page]
         return subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout.split()
     import cvc5  # its package has no command
 
@@ -217,7 +219,7 @@ def run_solver(solver: str) -> list[str]:
     searching.setOption("term-db-mode", "all")  # with only the relevant terms, the query for `Serve` does not finish
     searching.setOption("tlimit-per", "120000")  # ms, after which a query counts as not proved
     parser = cvc5.InputParser(searching)
-    parser.setFileInput(cvc5.InputLanguage.SMT_LIB_2_6, str(PAGE))
+    parser.setFileInput(cvc5.InputLanguage.SMT_LIB_2_6, str(page))
     replies = ""
     while not (command := parser.nextCommand()).isNull():
         replies += str(command.invoke(searching, parser.getSymbolManager()))
@@ -257,11 +259,19 @@ def main(*, names: tuple[str, ...], mutants: bool) -> None:
         dropped = [(name, each) for name in chosen if mutants for each in list_mutants(name, THEORIES[name]())]
         click.echo(f"proving {', '.join(chosen)}", err=True)
         with ProcessPoolExecutor() as pool:
-            for text, proved in chain(
-                pool.map(_prove_page, solvers), pool.map(_prove_module, chosen), pool.map(_check_mutant, dropped)
-            ):
+            pages, proofs = pool.map(_prove_page, solvers), pool.map(_prove_module, chosen)
+            checked = pool.map(_check_mutant, dropped)
+            for text, proved in pages:
                 click.echo(text)
                 good &= proved
+            for name, (text, gaps) in zip(chosen, proofs, strict=True):
+                click.echo(text)
+                good &= not gaps
+                for line in explain_gaps(name, gaps) if gaps else ():
+                    click.echo(line)
+            for text, is_caught in checked:
+                click.echo(text)
+                good &= is_caught
     except TlaError as error:
         click.echo(f"error: {error}", err=True)
         sys.exit(2)
@@ -275,20 +285,46 @@ def _prove_page(solver: str) -> tuple[str, bool]:
     return f"{PAGE.name}: {'proved' if proved else 'NOT PROVED'} by {solver}: OneOwner\n  {caveat}", proved
 
 
-def _prove_module(name: str) -> tuple[str, bool]:
-    """Prove a module, and return the report and whether the proof succeeded."""
+def _prove_module(name: str) -> tuple[str, list[str]]:
+    """Prove a module, and return the report and the obligations that failed."""
     theory, started = THEORIES[name](), time.monotonic()
     proof = prove(theory)
     outcome = "NOT PROVED" if proof.gaps else "proved"
-    lemmas = find_lemmas(theory.path, TLA) if proof.gaps else {}
-    broken = [lemmas[each] for each in dict.fromkeys(gap.split()[0] for gap in proof.gaps) if each in lemmas]
     lines = (
-        f"{name}: {outcome}: {', '.join((*theory.theorems, *theory.of_steps))}",
+        wrap(f"{name}: {outcome}: ", ", ".join((*theory.theorems, *theory.of_steps))),
         f"  {proof.needed} formulas for {len(proof.steps)} actions, {time.monotonic() - started:.0f} s",
         *(f"  not proved: {gap}" for gap in proof.gaps),
-        *(textwrap.indent(textwrap.fill(each.explain(), 78), "  ") for each in broken),
     )
-    return "\n".join(lines), not proof.gaps
+    return "\n".join(lines), proof.gaps
+
+
+def explain_gaps(name: str, gaps: Sequence[str]) -> Iterator[str]:
+    """Yield lines that say whether a module's guarantee is broken, or only its proof.
+
+    A wrong rule and an outdated lemma fail the same obligations. So TLC checks the guarantees alone, in the module's
+    quick models.
+    """
+    yield "  TLC is looking for a violation of a guarantee."
+    configs = [each for each in load_suite(TLA, [name]).configs if (each.tier, each.kind) == ("quick", "safety")]
+    passed = 0
+    for config in sorted(configs, key=lambda each: each.generated or 0):
+        model = Model(config.name, config.file.with_suffix(".tla"), config.read()).without_lemmas()
+        if not model.checks_anything:
+            continue
+        (outcome,) = execute([model.make_task(MODEL_TIMEOUT_S, short=True)], find_tools(), BUILD, 1)
+        if violated := outcome.verdict.violated:
+            yield wrap("  BROKEN GUARANTEE: ", f"{model} violates {violated}. {model.describe_steps(outcome)}")
+            return
+        if outcome.verdict.result != "pass":
+            yield wrap("  not checked: ", f"{model}: {' '.join(outcome.verdict.surprises) or 'it timed out'}")
+            return
+        passed += 1
+    yield f"  Every guarantee holds in {passed} small models."
+    lemmas = find_lemmas(THEORIES[name]().path, TLA)
+    broken = [lemmas[each] for each in dict.fromkeys(gap.split()[0] for gap in gaps) if each in lemmas]
+    yield from (wrap("  BROKEN LEMMA: ", each.explain()) for each in broken)
+    if not broken:
+        yield "  To try larger ones, run: tla/check --widen"
 
 
 def _check_mutant(dropped: tuple[str, Mutant]) -> tuple[str, bool]:

@@ -4,10 +4,13 @@ import re
 from pathlib import Path
 
 import pytest
+from attrs import evolve
 
 from harness.modelcheck.cfgfile import parse_cfg
+from harness.modelcheck.guarantees import LIBRARY, Model, wrap
 from harness.modelcheck.lemmas import find_lemmas
-from harness.modelcheck.widen import LIBRARY, list_bounds, raise_by_one
+from harness.modelcheck.manifest import load_suite
+from harness.modelcheck.widen import Schedule, follow_advice, list_affected_models, raise_bounds, raise_by_one
 from tests.support.tla_check import check, write_model
 
 COUNTER = """INSTANCE TLC
@@ -21,6 +24,8 @@ Next == \\E step \\in Steps : Add(step)
 TypeOK == x \\in 0..2
 Small == x < LIMIT"""
 CONFIG = "CONSTANTS MaxCount = 2 Steps = {1} INIT Init NEXT Next INVARIANTS TypeOK Small CHECK_DEADLOCK FALSE"
+MODEL = Model("Own", Path("Own.tla"), parse_cfg("CONSTANTS MaxEpoch = 2 MaxLog = 4 Lease = 3 Turns = FALSE"))
+LOG, EPOCHS, LEASE = (evolve(MODEL, changes=(each,)) for each in raise_bounds(MODEL.cfg).items())
 
 
 @pytest.mark.parametrize(
@@ -40,8 +45,49 @@ def test_only_numbers_and_sets_of_like_elements_are_bounds(value: str, raised: s
 
 
 def test_maxima_are_raised_first() -> None:
-    cfg = parse_cfg("CONSTANTS Lease = 3 Hosts = {1} MaxEpoch = 2 Turns = FALSE Wait <- Short")
-    assert list_bounds(cfg) == ["MaxEpoch", "Hosts", "Lease"]
+    cfg = parse_cfg("CONSTANTS Lease = 3 Hosts = {1} MaxLog = 1 MaxEpoch = 2 Turns = FALSE Wait <- Short")
+    assert list(raise_bounds(cfg).items()) == [("MaxEpoch", "3"), ("MaxLog", "2"), ("Hosts", "{1, 2}"), ("Lease", "4")]
+
+
+@pytest.mark.parametrize(
+    ("model", "assertion", "changes"),
+    [
+        (EPOCHS, "MaxEpoch: each needs an entry. Raise MaxLog.", {"MaxEpoch": "3", "MaxLog": "5"}),
+        (LEASE, "Lease, MaxLog: they affect only turns. Set Turns = TRUE.", {"Lease": "4", "Turns": "TRUE"}),
+        (EPOCHS, "MaxLog: it must exceed MaxEpoch.", None),
+        (MODEL, "MaxEpoch: each needs an entry. Raise MaxLog.", None),
+    ],
+)
+def test_the_advice_of_an_assumption_is_followed_for_a_raised_bound(model, assertion, changes) -> None:
+    advised = follow_advice(model, assertion)
+    assert (advised and dict(advised.changes)) == changes
+
+
+def test_maxima_share_the_time_and_leave_some_for_the_other_bounds() -> None:
+    schedule = Schedule([LEASE, EPOCHS, LOG], jobs=1)
+    assert [schedule.take(left_s) for left_s in (300, 200, 100, 50)] == [(EPOCHS, 100), (LOG, 100), (LEASE, 100), None]
+
+
+def test_a_run_gets_enough_time_to_finish_but_never_more_than_is_left() -> None:
+    schedule = Schedule([EPOCHS, LOG, LEASE], jobs=1, spent_s={MODEL: 10})
+    assert [schedule.take(left_s) for left_s in (60, 20, 0)] == [(EPOCHS, 40), (LOG, 20), None]
+
+
+def test_a_run_that_timed_out_is_repeated_only_with_much_more_time() -> None:
+    schedule = Schedule([], jobs=1, spent_s={EPOCHS: 100, LOG: 10}, unfinished=[EPOCHS, LOG])
+    assert [schedule.take(150), schedule.take(150)] == [(LOG, 150), None]
+
+
+@pytest.mark.slow
+def test_a_change_affects_the_models_that_share_the_module_by_a_link() -> None:
+    affected = list_affected_models(load_suite(LIBRARY), {LIBRARY / "handoff" / "ExclusiveHandoff.tla"})
+    assert {"MCExclusiveHandoff", "LentHandoff"} <= set(affected)
+    assert "MCLeases" not in affected
+
+
+def test_no_line_ends_inside_an_assignment() -> None:
+    model = evolve(MODEL, changes=(("Replicas", "{1, 2, 3}"),))
+    assert wrap("covered ", f"{'x' * 50} {model}").endswith(" Own with\n        Replicas = {1, 2, 3}")
 
 
 @pytest.mark.slow
@@ -58,7 +104,15 @@ def test_widening_names_what_it_has_covered_and_raises_what_an_assumption_needs(
     done = check(tmp_path, "--widen", "Own.tla", "--minutes", "30", "--build", str(tmp_path / "build"))
     assert done.returncode == 0, done.stderr
     covered = re.findall(r"^covered +(.*):", done.stdout, re.MULTILINE)
-    assert covered == ["Own", "Own with MaxCount = 3", "Own with Steps = {1, 2}  MaxCount = 3"]
+    assert sorted(covered) == ["Own", "Own with MaxCount = 3", "Own with Steps = {1, 2}, MaxCount = 3"]
+    assert done.stdout.endswith("TLC has covered 2 of the 2 higher bounds.\n")
+
+
+@pytest.mark.slow
+def test_widening_stops_at_an_error_in_the_model_itself(tmp_path: Path) -> None:
+    write_model(tmp_path / "Own", COUNTER.replace("LIMIT", "Misspelt"), CONFIG)
+    done = check(tmp_path, "--widen", "Own.tla", "--minutes", "30", "--jobs", "1", "--build", str(tmp_path / "build"))
+    assert (done.returncode, "covered" in done.stdout, "Misspelt" in done.stderr) == (2, False, True)
 
 
 @pytest.mark.slow
