@@ -1,6 +1,7 @@
 """The command line: ``python -m harness.modelcheck``."""
 
 import os
+import re
 import sys
 from pathlib import Path
 
@@ -17,7 +18,7 @@ from harness.modelcheck.explain import print_steps
 from harness.modelcheck.lemmas import find_lemmas
 from harness.modelcheck.lint import lint_model, lint_suite, reject, require_clean
 from harness.modelcheck.manifest import TIERS, load_suite
-from harness.modelcheck.plan import make_file_task, plan
+from harness.modelcheck.plan import make_file_task, plan, select_share
 from harness.modelcheck.report import as_json, format_result, print_table
 from harness.modelcheck.tools import TlaError, Tools, find_tools, read_text
 
@@ -29,10 +30,24 @@ _FILE_WIDTH = 180
 REPOSITORY = Path(__file__).resolve().parents[2]
 
 
+def _parse_share(_context: click.Context, _option: click.Parameter, text: str) -> tuple[int, int]:
+    found = re.fullmatch(r"(\d+)/(\d+)", text)
+    if not found or not 1 <= int(found[1]) <= int(found[2]):
+        raise click.BadParameter(f"{text!r} is not a share, such as 3/8")
+    return int(found[1]), int(found[2])
+
+
 @click.command(context_settings={"help_option_names": ["-h", "--help"]})
 @click.option("--tier", type=click.Choice([*TIERS, "all"]), default="quick", show_default=True)
 @click.option("--only", metavar="GLOB", multiple=True, help="Select runs by name, module or Module/name; repeatable.")
 @click.option("--module", "modules", multiple=True, help="Read only this protocol module's manifest; repeatable.")
+@click.option(
+    "--share",
+    metavar="K/N",
+    default="1/1",
+    callback=_parse_share,
+    help="Divide the mutants and the other runs that must fail into N shares, and run only the Kth.",
+)
 @click.option("--jobs", type=click.IntRange(min=1), help="Cores to use.  [default: all available]")
 @click.option("-o", "--output", type=click.Choice(["table", "json"]), default="table", show_default=True)
 @click.option("--update-counts", "update", is_flag=True, help="Write the measured state counts to the manifest.")
@@ -50,6 +65,7 @@ def main(
     tier: str,
     only: tuple[str, ...],
     modules: tuple[str, ...],
+    share: tuple[int, int],
     jobs: int | None,
     output: str,
     update: bool,
@@ -78,7 +94,7 @@ def main(
         require_clean(suite)
         tiers = frozenset(TIERS) if tier == "all" else frozenset([tier])
         stale: list[str] = []
-        tasks = plan(suite, tiers=tiers, only=only, stale=stale)
+        tasks = select_share(plan(suite, tiers=tiers, only=only, stale=stale), *share)
         with Progress(console=console, transient=True, disable=not console.is_terminal) as progress:
             bar = progress.add_task("runs", total=len(tasks))
 
@@ -92,7 +108,7 @@ def main(
         if update:
             for line in update_counts(suite, outcomes):
                 console.print(f"updated {line}", markup=False)
-            tasks = plan(load_suite(suite.directory, modules), tiers=tiers, only=only, stale=[])
+            tasks = select_share(plan(load_suite(suite.directory, modules), tiers=tiers, only=only, stale=[]), *share)
             runs = {outcome.task.job.label: outcome.run for outcome in outcomes}
             outcomes = [Outcome(task, run := runs[task.job.label], task.check(run)) for task in tasks]
     except (TlaError, OSError) as error:
@@ -102,6 +118,7 @@ def main(
         click.echo("interrupted", err=True)
         sys.exit(130)
     document = as_json(outcomes, tools.notes, stale)
+    directory.mkdir(parents=True, exist_ok=True)  # a share may have no runs
     (directory / "results.json").write_text(document, encoding="utf-8")
     if output == "json":
         click.echo(document)

@@ -100,7 +100,8 @@ def lint_suite(suite: Suite) -> Iterator[str]:
     settable = {file: _list_settable(file.with_suffix(".tla"), file.parent) for file in {c.file for c in suite.configs}}
     for config in suite.configs:
         yield from (f"{config.name}: {fault}" for fault in _lint_constants(config.read(), settable[config.file]))
-    for path in sorted(suite.directory.rglob("*.tla")):
+    directories = {source.parent for source in names.values()}  # parsing is slow, and a suite may be one module
+    for path in sorted(each for directory in directories for each in directory.glob("*.tla")):
         yield from (f"{path.name}: {fault}" for fault in lint_next(read_module(path), read_whole_text(path)))
 
 

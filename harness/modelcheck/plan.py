@@ -16,6 +16,8 @@ from harness.modelcheck.verdict import Verdict, check_run, check_violation, clas
 
 _HEAP_MB = {"quick": 1536, "full": 3072, "simulation": 1536}
 _TIMEOUT_S = {"quick": 1200.0, "full": 2400.0, "simulation": 1200.0}
+_SHORT_STATES_MAX = 400_000
+"""Generated states. In a longer search, Java's optimizing compiler saves more time than it takes."""
 
 
 @attrs.frozen
@@ -29,6 +31,8 @@ class Task:
     job: Job
     check: Callable[[Run], Verdict]
     cost: int = 0
+    must_fail: bool = False
+    """Whether it expects a counterexample, and so tests a model instead of the protocol."""
 
 
 def plan(
@@ -78,6 +82,14 @@ def plan(
     return sorted(tasks, key=lambda task: -task.cost)
 
 
+def select_share(tasks: Sequence[Task], number: int, shares: int) -> list[Task]:
+    """Return every task that must pass, and one share of those that must fail. Shares are numbered from 1.
+
+    A task's share depends only on its name, so a new task moves no other.
+    """
+    return [each for each in tasks if not each.must_fail or zlib.crc32(each.job.label.encode()) % shares == number - 1]
+
+
 def make_config_task(config: Config) -> Task:
     """Return the task that checks a config."""
     cfg = config.read()
@@ -90,6 +102,7 @@ def make_config_task(config: Config) -> Task:
         job=_make_job(config, cfg),
         check=lambda run: check_run(config, cfg, run),
         cost=config.generated or 0,
+        must_fail=bool(config.violates),
     )
 
 
@@ -117,7 +130,7 @@ def _make_job(config: Config, cfg: Cfg) -> Job:
         deadlock=cfg.deadlock,
         coverage=config.coverage,
         simulate=config.simulate,
-        short=config.tier == "quick",
+        short=config.tier == "quick" and (config.generated or 0) <= _SHORT_STATES_MAX,
         heap_mb=config.heap_mb or _HEAP_MB[config.tier],
         timeout_s=config.timeout_s or _TIMEOUT_S[config.tier],
     )
@@ -140,6 +153,7 @@ def _make_unfair_tasks(config: Config) -> list[Task]:
                 job=job,
                 check=_make_violation_checker(name, narrowed),
                 cost=(config.generated or 0) // 2,
+                must_fail=True,
             )
         )
     return tasks
@@ -177,6 +191,7 @@ def make_mutant_task(suite: Suite, mutant: Mutant) -> Task:
         job=job,
         check=lambda run: check_violation(mutant.killed_by, cfg, run),
         cost=(config.generated or 0) // 4,
+        must_fail=True,
     )
 
 

@@ -147,7 +147,7 @@ def _parse(module: Path, *program: str) -> subprocess.CompletedProcess[str]:
     """Run one of the SANY parser tools on a module."""
     tools = find_tools()
     with tempfile.TemporaryDirectory(prefix="callboard-") as name:
-        java = [str(tools.java), "-XX:+UseSerialGC", *_short_options(tools), f"-Djava.io.tmpdir={name}"]
+        java = [str(tools.java), *_java_options(tools, short=True), f"-Djava.io.tmpdir={name}"]
         command = [*java, "-cp", str(tools.jar), *program, module.name]
         return subprocess.run(command, cwd=module.parent, capture_output=True, errors="replace", check=False)
 
@@ -195,8 +195,7 @@ def _prepare(job: Job, tools: Tools, directory: Path) -> list[str]:
     # Do not use -XX:ArchiveClassesAtExit: with some archives of classes, Java may never compile TLC's evaluator.
     return [
         str(tools.java),
-        "-XX:+UseSerialGC",
-        *(_short_options(tools) if job.short else []),
+        *_java_options(tools, short=job.short),
         f"-Xmx{job.heap_mb}m",
         "-XX:+ExitOnOutOfMemoryError",  # otherwise TLC can wait for the failed thread until the timeout
         "-Xss64m",  # long traces take TLC's recursion deeper than the default of 1 MiB allows
@@ -213,9 +212,11 @@ def _prepare(job: Job, tools: Tools, directory: Path) -> list[str]:
     ]
 
 
-def _short_options(tools: Tools) -> list[str]:
-    """Return JVM options for short runs, which are dominated by class loading and page faults."""
-    options = ["-XX:TieredStopAtLevel=1", "-Xmn32m", "-XX:+UseTransparentHugePages"]
+def _java_options(tools: Tools, *, short: bool) -> list[str]:
+    """Return the JVM's options. Short runs are dominated by class loading, compilation and page faults."""
+    options = ["-XX:+UseSerialGC", "-XX:+UseTransparentHugePages"]
+    if short:
+        options += ["-XX:TieredStopAtLevel=1", "-Xmn32m"]
     if (archive := archive_path(tools)).exists():
         options.append(f"-XX:SharedArchiveFile={archive}")
     # Huge pages and the archive are optional. Keep the JVM's warnings about them out of TLC's output.

@@ -73,6 +73,7 @@ def plan_parts(size: str, jobs: int) -> list[Part]:
     faults = sized(f"{live} live", "-k leaders-and-hosts-fail", "--fault-seeds 1-5", "--fault-seeds 1-24")
     tutorials = "tests/docs/test_tutorials.py tests/docs/test_workload_page.py"
     controls = sized(f"{live} control {tutorials}", "-k task_exception_is_not_retrieved")
+    models = sized("harness.modelcheck --tier quick", "--module FollowerReads")
     proofs = sized("harness.proof.theorems", "--module Leases", "--mutants")
     traces = [
         sized("harness.traces", "--spec Membership", "--runs 200 --slots 6"),
@@ -107,6 +108,7 @@ def plan_parts(size: str, jobs: int) -> list[Part]:
         Part("matrix", "recovery from gray failures, on virtual time", 19, [matrix]),
         Part("faults", "real clusters of every policy under faults", 26, [faults]),
         Part("controls", "seeded bugs that the fault suite must catch", 29, [controls]),
+        Part("models", "the quick TLC models and all of their mutants", 5, [models]),
         Part("proofs", "safety proofs and their mutants", 6, [proofs]),
         Part("traces", "trace validation against the specification", 29, traces),
         Part("bugs", "every seeded bug is caught", 16, [bugs]),

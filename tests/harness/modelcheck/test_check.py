@@ -14,7 +14,7 @@ from attrs import evolve
 from harness.modelcheck.cfgfile import parse_cfg
 from harness.modelcheck.graph import build_state_graph
 from harness.modelcheck.manifest import load_suite
-from harness.modelcheck.tlc import Job, find_violated, run_once
+from harness.modelcheck.tlc import Job, archive_path, find_violated, run_once
 from harness.modelcheck.tools import TlaError, find_tools
 from tests.support.tla_check import CHECK, check, write_model
 
@@ -283,7 +283,8 @@ def test_all_tools_reject_model_with_missing_action(tmp_path: Path) -> None:
     added = "\n\\* @actor: environment\nIdle == UNCHANGED vars\n\nNext ==\n    \\/ Idle"
     leases.write_text(leases.read_text().replace("\nNext ==", added))
     python = ".venv/bin/python -m harness"
-    for command in ("tla/check MCLeases_Renewed", f"{python}.proof.theorems", f"{python}.modelcheck"):
+    tools = (f"{python}.{each} --module Leases" for each in ("proof.theorems", "modelcheck"))
+    for command in ("tla/check MCLeases_Renewed", *tools):
         done = subprocess.run(command.split(), cwd=tmp_path, capture_output=True, text=True, check=False)
         assert done.returncode
         assert "action Idle is not in" in done.stderr
@@ -331,6 +332,8 @@ def check_edited(directory: Path, *edits: Edit) -> tuple[list[str], str]:
     """Run plain tla/check without Python on an edited copy. Return its verdicts, and its output on one line."""
     tla = shutil.copytree(CHECK.parent, directory / "tla", symlinks=True)
     (directory / "harness").mkdir()
+    (directory / ".build").mkdir()
+    (directory / ".build" / "classes").symlink_to(archive_path(find_tools()).parent)  # Java starts faster
     shortcuts = [  # a quick failure and a small model, to save time
         ("membership/ReplicatedLog.tla", "Quorum(Holders(r, k))", "TRUE"),
         ("Placement.cfg", "{a, b, c}", "{a, b}"),

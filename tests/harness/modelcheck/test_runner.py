@@ -3,6 +3,7 @@
 import json
 import re
 import shutil
+from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -15,7 +16,7 @@ from harness.cluster.processes import REPOSITORY
 from harness.modelcheck import execute, tlc
 from harness.modelcheck.cli import main
 from harness.modelcheck.manifest import TIERS, load_suite
-from harness.modelcheck.plan import plan
+from harness.modelcheck.plan import plan, select_share
 from harness.modelcheck.tools import TlaError
 
 SPECS = Path(__file__).parent / "specs"
@@ -222,6 +223,18 @@ def test_a_mutant_that_does_not_apply_is_an_error(run: Run, specs: Path, old: st
     assert result.exit_code == 2
     assert message in result.stderr
     assert "no_limit" in result.stderr
+
+
+def test_every_share_has_the_models_that_must_pass_and_each_other_run_is_in_one() -> None:
+    tasks = plan(load_suite(SPECS), tiers=frozenset(TIERS))
+    runs = Counter(task.name for number in (1, 2, 3) for task in select_share(tasks, number, 3))
+    assert runs == {task.name: 1 for task in tasks} | {"MCCounter": 3, "MCCounter_Live": 3, "MCCounter_Random": 3}
+
+
+@pytest.mark.parametrize("share", ["0/8", "9/8", "3", "a/b"])
+def test_a_share_that_does_not_exist_is_an_error(run: Run, share: str) -> None:
+    result = run("--share", share)
+    assert (result.exit_code, "is not a share" in result.stderr) == (2, True)
 
 
 def test_a_glob_that_matches_nothing_is_an_error(run: Run) -> None:
