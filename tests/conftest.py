@@ -84,7 +84,6 @@ def pytest_collection() -> Generator[None, object, object]:
     try:
         return (yield)
     finally:
-        gc.freeze()  # a full collection would otherwise scan all modules and tests, which takes half a second
         gc.set_threshold(20_000)  # with the default threshold, the garbage collector scans all modules too often
         gc.enable()
 
