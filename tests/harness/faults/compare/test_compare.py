@@ -13,7 +13,7 @@ from harness.faults.compare.__main__ import PUBLISHED_CHART, PUBLISHED_PAGE, PUB
 from harness.faults.compare.experiment import run_experiment
 from harness.faults.compare.report import draw_chart, format_markdown
 from harness.faults.compare.results import Result, find_agreement, has_takeover, measure
-from harness.faults.compare.targets import CRASH, FAULTS, PARTITION, Target, list_targets
+from harness.faults.compare.targets import CRASH, FAULTS, PARTITION, PAUSE, list_targets
 from harness.faults.samples import SAMPLED_IDS
 from harness.modelcheck.explore.tours import TOURS
 from tests.support.histories import MS, note
@@ -86,8 +86,12 @@ def test_the_guide_shows_the_published_run() -> None:
 
 @pytest.mark.slow
 @pytest.mark.process
-@pytest.mark.parametrize("target", list_targets(None), ids=lambda target: target.name)
-async def test_only_exclusive_has_no_duplicates_on_real_replicas(target: Target, tmp_path: Path) -> None:
-    results = await run_experiment(target, tmp_path, print)
-    assert [each.problem for each in results] == [""] * len(target.faults)
-    assert any(each.duplicated_ids for each in results) == (target.policy is not Policy.EXCLUSIVE)
+@pytest.mark.parametrize(
+    ("name", "fault"), [("exclusive", PAUSE), ("exclusive+run", CRASH), ("eventual", PARTITION), ("barrier", PARTITION)]
+)
+async def test_only_exclusive_has_no_duplicates_on_real_replicas(name: str, fault: str, tmp_path: Path) -> None:
+    """Each target and each fault occurs. `make verify ONLY=faults` runs every combination."""
+    (target,) = (each for each in list_targets(None) if each.name == name)
+    (result,) = await run_experiment(evolve(target, faults=(fault,)), tmp_path, print)
+    assert not result.problem
+    assert bool(result.duplicated_ids) == (target.policy is not Policy.EXCLUSIVE)
