@@ -8,7 +8,7 @@
 \* A trace covers one slot and the incarnations that owned it or acted on it.
 \* README.md describes this projection and why it is sound. The namespace
 \* starts empty: version 1 precedes the first batch.
-EXTENDS ExclusiveTurns, TraceData
+EXTENDS ExclusiveTurns, EarlyGrants, TraceData
 
 TraceIncarnations == 1..Numbers
 TraceHostOf == [i \in TraceIncarnations |-> (i - 1) % Names]
@@ -33,6 +33,7 @@ TraceInit ==
     /\ heard = [i \in Incarnations |-> 0]
     /\ over = {}
     /\ msgs = {}
+    /\ known = {}
     /\ writes = {}
     /\ stored = [s \in Slots |-> 0]
 
@@ -92,5 +93,11 @@ Said ==
        \/ Is("SaysRequest") /\ Request(Line.i, S, Line.n, Line.f) \in msgs
     /\ UNCHANGED turnVars
 
-TraceStep == ((Server \/ Host \/ Around) /\ TurnsKept) \/ Turns \/ Said
+\* A grant that precedes its confirmation is a step. A deposed leader can send one after the log has moved on.
+GrantedEarly ==
+    /\ Is("GrantReleased") \/ Is("SaysGranted")
+    /\ \E k \in known : <<k.owner, k.since, k.fence, k.epoch>> = <<Line.i, Line.n, Line.f, Line.e>> /\ GrantReleased(k)
+    /\ UNCHANGED <<turn, writes, stored>>
+
+TraceStep == ((((Server \/ Host \/ Around) /\ TurnsKept) \/ Turns \/ Said) /\ Remember) \/ GrantedEarly
 =============================================================================

@@ -321,9 +321,9 @@ class _Projection(Projection):
 
     def _leader_SendGrants(self, record: Record) -> None:
         for _, _, _, since, fence in self._filter_spans(record["grants"]):
-            if record["incarnation"] in self.relevant:
+            if (who := record["incarnation"]) in self.relevant:
                 to = {"n": self._map_since(since), "f": self._map_fence(fence), "e": self._map_epoch(record["epoch"])}
-                self._emit("SaysGranted", i=record["incarnation"], **to)
+                self._emit("GrantReleased" if self.pending and since == self.since else "SaysGranted", i=who, **to)
 
     _leader_SendReply = _leader_SendGrants
 

@@ -34,6 +34,7 @@ ACTIONS |= {  # modules without trace validation
         "tla/stores/PipelinedTurns.tla",
     )
 }
+ACTIONS["tla/handoff/EarlyGrants.tla"] = ["GrantReleased"]  # the handoff's traces include it
 ACTIONS["tla/Placement.tla"] = ["Change", "Grant", "Install", "Serve", "Stop", "LeaseEnds"]  # it has no @actor
 SEARCHES = {
     f"make properties ONLY={name} ({Path(inspect.getfile(search)).relative_to(ROOT).as_posix()})"

@@ -44,6 +44,7 @@ NAME = "shop"
 SETTINGS = HandoffSettings(
     lease_ms=1000, drain_ms=200, margin_ms=100, tick_ms=40, rate_error_ppm=10_000, failure_timeout_ms=1500
 )
+GAP_MS = SETTINGS.tick_ms // 8
 START_MS = 50_000
 SLOT_BITS = 4
 
@@ -252,6 +253,7 @@ def set_up_two_hosts(slot_bits: int = SLOT_BITS) -> tuple[LeaderDriver, int, int
     driver.now_ms += SETTINGS.tick_ms
     driver.confirm_quorum()
     second = driver.join(2, record("b"))
+    driver.now_ms += GAP_MS  # until then, the leader postpones confirmations and quorum checks
     assert len(driver.namespace.grants["cart"].pending) == (1 << slot_bits) // 2
     return driver, first, second
 

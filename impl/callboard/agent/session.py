@@ -7,6 +7,7 @@ shards when the agent leaves.
 import asyncio
 from collections import Counter
 from collections.abc import Mapping
+from functools import partial
 
 from callboard.agent.contract import Poll
 from callboard.agent.settings import AgentSettings
@@ -194,7 +195,7 @@ class Session:
                 if self.membership.has_started:
                     host = self.membership.protocol
                     offer = lending.build_offer(host, seen, poll.holding, now_ms)
-                    if seen < lending.replies or now_ms >= arrived_ms + hold_ms or offer != self._last_offer:
+                    if seen < lending.replies or now_ms >= arrived_ms + hold_ms or self._is_news(offer):
                         valid_ms = lending.lend(offer, arrived_ms, host.settings)
                         self._log_change(offer)
                         return lending.replies, offer, valid_ms
@@ -214,9 +215,14 @@ class Session:
             self.end("the service is leaving")
         self._settle()
 
+    def _is_news(self, offer: Offer) -> bool:
+        """Compare with the last reply. A shorter `release` is no news: the service has dropped those shards itself."""
+        return (offer.shards, offer.until_ms) != (self._last_offer.shards, self._last_offer.until_ms)
+
     def _log_change(self, offer: Offer) -> None:
-        if len(offer.shards) != len(self._last_offer.shards):
-            log.info("lending shards", count=len(offer.shards), of=self._settings.shards)
+        if len(offer.shards) != len(self._last_offer.shards):  # logged after the reply, for which the shards wait
+            write_log = partial(log.info, "lending shards", count=len(offer.shards), of=self._settings.shards)
+            asyncio.get_running_loop().call_soon(write_log)
         self._last_offer = offer
 
     def _expect_poll(self, deadline_ms: int) -> None:

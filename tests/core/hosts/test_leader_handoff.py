@@ -16,6 +16,7 @@ from callboard.core.state.commands import (
 from callboard.core.state.slot_records import Cause
 from callboard.core.state.versions import Policy
 from tests.support.leader_driver import (
+    GAP_MS,
     NAME,
     SETTINGS,
     LeaderDriver,
@@ -101,7 +102,7 @@ def test_callers_are_not_sent_to_host_that_reclaims_a_released_slot() -> None:
     driver.renew(2, second, 1)
     driver.check_quorum()
     driver.check_quorum()
-    (granted,) = driver.replies()[-1].grants
+    granted = driver.replies()[-1].grants[0]
     assert (granted.first, granted.without, granted.retained_by) == (slot, ("x",), (0,))
 
 
@@ -166,7 +167,7 @@ def test_tombstones_expire_independently() -> None:
 
 def test_leader_pauses_after_a_proposal_fails_or_changes_nothing() -> None:
     driver, first, second = set_up_two_hosts()
-    over_ms = driver.now_ms - TICK_MS + WAIT_MS
+    over_ms = driver.now_ms - GAP_MS - TICK_MS + WAIT_MS
     driver.remove(first, second)
     driver.deregistration(2, second)
     driver.fail()
@@ -291,7 +292,7 @@ def test_lagging_host_gets_more_time_whenever_it_installs_a_table() -> None:
 
 def test_host_that_installs_no_table_is_removed() -> None:
     driver, first, _ = set_up_two_hosts()
-    sent_ms = driver.now_ms
+    sent_ms = driver.now_ms - GAP_MS
     old = driver.namespace.version.wire - 1
     number = 1
     while driver.now_ms < sent_ms + TIMEOUT_MS - 300:
@@ -371,6 +372,7 @@ def make_two_hosts_overdue() -> tuple[LeaderDriver, list[int]]:
     """
     driver = LeaderDriver()
     first, second = driver.join(1, record("a")), driver.join(2, record("b"))
+    driver.now_ms += GAP_MS
     driver.renew(1, first, 1)
     driver.commit_all()
     for stream_id, incarnation in ((1, first), (2, second)):

@@ -36,7 +36,7 @@ def test_under_eventual_slots_have_owners_but_no_grants() -> None:
     before = evolve(make_namespace(), policy=Policy.EVENTUAL, grants={})
     index = SlotIndex(before)
     assert index.update(evolve(before, tables=make_namespace(owner=3, since=3).tables)) == set()
-    assert (index.list_owned("cart", 3), list(index.iter_granted(3, ("cart",), ReportedGrants(), {}))) == ([0], [])
+    assert (index.list_owned("cart", 3), list(index.iter_granted(3, ("cart",), ReportedGrants(), (), {}))) == ([0], [])
 
 
 def test_leader_tracks_which_slots_a_host_holds_from_older_tables() -> None:
@@ -62,17 +62,17 @@ def test_slot_is_regranted_when_retained_actors_change() -> None:
     )
     index, holding, whole = SlotIndex(namespace), ReportedGrants(), HeldSpan("cart", 1, 1, 2, 7)
     a, both = frozenset({"a"}), frozenset({"a", "b"})
-    assert list(index.iter_granted(2, ("cart",), holding, {})) == [("cart", 1, 2, 7)]
-    assert list(index.iter_granted(2, ("cart",), holding, {("cart", 0): both})) == [
+    assert list(index.iter_granted(2, ("cart",), holding, (), {})) == [("cart", 1, 2, 7)]
+    assert list(index.iter_granted(2, ("cart",), holding, (), {("cart", 0): both})) == [
         ("cart", 0, 2, 7),
         ("cart", 1, 2, 7),
     ]
     holding.change((HeldSpan("cart", 0, 1, 2, 7, ("b", "a")), whole), ())
-    assert list(index.iter_granted(2, ("cart",), holding, {})) == []
-    assert list(index.iter_granted(2, ("cart",), holding, {("cart", 0): both})) == []
-    assert list(index.iter_granted(2, ("cart",), holding, {("cart", 0): a})) == [("cart", 0, 2, 7)]
+    assert list(index.iter_granted(2, ("cart",), holding, (), {})) == []
+    assert list(index.iter_granted(2, ("cart",), holding, (), {("cart", 0): both})) == []
+    assert list(index.iter_granted(2, ("cart",), holding, (), {("cart", 0): a})) == [("cart", 0, 2, 7)]
     holding.change((HeldSpan("cart", 0, 1, 2, 7),), ())
-    assert list(index.iter_granted(2, ("cart",), holding, {("cart", 0): NO_ACTORS})) == []
+    assert list(index.iter_granted(2, ("cart",), holding, (), {("cart", 0): NO_ACTORS})) == []
 
 
 def test_granted_slot_range_is_split_at_slots_with_retained_actors() -> None:

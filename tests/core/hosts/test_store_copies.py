@@ -110,6 +110,7 @@ def test_progress_is_judged_once_for_each_stream() -> None:
     driver.event(HelloReceived(2, hello))
     driver.commit_all()
     assert [each.stream_id for each in driver.of(SendWelcome)] == [2]
+    driver.now_ms += 1000
     for _ in range(2):
         driver.event(HelloReceived(3, Hello(NAME, Policy.EXCLUSIVE, host("b", claim), store_progress=5)))
     driver.check_quorum()  # this one began before the repetition

@@ -108,7 +108,7 @@ class ReleaseMachine(RuleBasedStateMachine):
             releases = Releases(self.releases.index, hosts)
             for host in hosts.values():
                 releases.find_clear_slots(host, self.now_ms)
-            for kind, slot in (*releases._ready, *releases.retained):
+            for kind, slot in (*releases.clear, *releases.retained):
                 assert unknown not in self.log.namespace.grants[kind].pending[slot], "an unknown owner was ignored"
 
     def list_pending(self) -> list[Slot]:
@@ -139,10 +139,8 @@ class ReleaseMachine(RuleBasedStateMachine):
             for slot in range(span.first, span.first + span.count)
         }
         allowed = set(self.scan_grants())
-        # The grant of a clear slot may wait until the log has confirmed it.
-        unconfirmed = {key for key in self.list_pending() if self.find_busy(*key) == set()}
         assert found <= allowed, "some grants are stale or premature"
-        assert {key for key, _ in allowed - found} <= unconfirmed, "some grants are missing"
+        assert allowed <= found, "some grants are missing"
 
     @invariant()
     def compare_deadlines(self) -> None:

@@ -91,11 +91,6 @@ def renew_every_ms(policy: Policy, settings: HandoffSettings) -> int:
     return max(1, min(max(settings.tick_ms, serving_ms // 3), serving_ms - settings.tick_ms))
 
 
-def hurried_gap_ms(settings: HandoffSettings) -> int:
-    """Return the least time between renewals, quorum checks or membership changes while a handoff waits for them."""
-    return max(1, settings.tick_ms // 8)
-
-
 def probe_period_ms(settings: HandoffSettings) -> int:
     """Return the health probe timeout, which is also the time unit for automatic drains. It grows with the lease."""
     return max(BLOCKED_MS, settings.lease_ms // 6)

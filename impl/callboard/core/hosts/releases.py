@@ -2,7 +2,8 @@
 
 A slot is *clear* once each of its earlier owners has released it, or has lost its tombstone because its lease is over.
 Only a clear slot is granted, except for the actors that an earlier owner still retains. `Releases` finds the clear
-slots in the hosts' reports, and builds the commands that record them in the log. `grants.py` is the host's side.
+slots in the hosts' reports, and builds the commands that record them in the log. A grant does not wait for that record
+(tla/handoff/EarlyGrants.tla). `grants.py` is the host's side.
 """
 
 from collections import Counter
@@ -28,9 +29,9 @@ class Releases:
     index: SlotIndex
     hosts: dict[int, KnownHost]
     retained: dict[tuple[str, int], frozenset[str]] = field(init=False, factory=dict)
-    """The busy actors of slots that all previous owners have otherwise released. A set becomes empty when the turns
-    finish, but its entry remains until the log confirms that the slot is clear."""
-    _ready: dict[tuple[str, int], int] = field(init=False, factory=dict)
+    """The busy actors of slots that all previous owners have otherwise released."""
+    clear: dict[tuple[str, int], int] = field(init=False, factory=dict)
+    """The `since` of each slot that is clear, but still pending in the log."""
     fence_requests: dict[int, tuple[int, tuple[HeldSpan, ...]]] = field(init=False, factory=dict)
     """Requests for new fencing tokens, by owner: when it first asked, and the slots that still need one."""
     _overdue_from_ms: dict[int, int] = field(init=False, factory=dict)
@@ -46,7 +47,7 @@ class Releases:
         grants_before = self.namespace.grants
         affected = self.index.update(namespace)
         if namespace.grants is not grants_before:
-            self._ready, self._overdue_from_ms, self.retained = {}, {}, {}
+            self.clear, self._overdue_from_ms, self.retained = {}, {}, {}
             for incarnation, (_, requested) in list(self.fence_requests.items()):
                 self.request(incarnation, requested, now_ms)
             for incarnation in self.index.waiting:
@@ -63,7 +64,7 @@ class Releases:
         """Recheck the slots waiting for `host`, and record those that are fully or partly clear.
 
         Returns:
-            The owners of the slots whose retained actors changed.
+            The owners whose grants have changed.
         """
         owed = Counter[int]()
         owners = set[int]()
@@ -80,13 +81,14 @@ class Releases:
             for slot in slots:
                 if host.has_released(kind, slot, since[slot]):
                     retained = self._find_retained(pending[slot], kind, slot, since[slot])
-                    if retained is None:
+                    if retained is None or (kind, slot) in self.clear or self.retained.get((kind, slot)) == retained:
                         continue
+                    owners.add(table.owners[slot])
                     if not retained:
-                        self._ready[kind, slot] = since[slot]
-                    if self.retained.get((kind, slot), NO_ACTORS) != retained:
+                        self.clear[kind, slot] = since[slot]
+                        self.retained.pop((kind, slot), None)
+                    else:
                         self.retained[kind, slot] = retained
-                        owners.add(table.owners[slot])
                 else:
                     owed[since[slot]] += 1
         # A large host releases its slots one after another. It is not stuck while their number falls.
@@ -169,9 +171,9 @@ class Releases:
 
     def build_confirmation(self, name: str, entry_bytes: int) -> ConfirmClear | None:
         """Return a command that confirms as many clear slots as fit, or None."""
-        if not self._ready:
+        if not self.clear:
             return None
-        clear = (span for kind in sorted({kind for kind, _ in self._ready}) for span in self._clear_spans(kind))
+        clear = (span for kind in sorted({kind for kind, _ in self.clear}) for span in self._clear_spans(kind))
         return ConfirmClear(name, EntryBudget.for_command(ConfirmClear(name, ()), entry_bytes).take(clear))
 
     def _clear_spans(self, kind: str) -> Iterator[SlotSpan]:
@@ -182,7 +184,7 @@ class Releases:
         """
         since = self.namespace.tables[kind].since
         waiting = sorted((since[slot], slot) for slot in self.namespace.grants[kind].pending)
-        for clear_since, group in groupby((slot for _, slot in waiting), lambda slot: self._ready.get((kind, slot))):
+        for clear_since, group in groupby((slot for _, slot in waiting), lambda slot: self.clear.get((kind, slot))):
             if clear_since is not None:
                 slots = list(group)
                 yield SlotSpan(kind, slots[0], slots[-1] - slots[0] + 1, clear_since)
@@ -205,9 +207,9 @@ class Releases:
             # Only slots that all earlier owners have released, or two hosts would serve one. Each slot counts by
             # itself, so that a slow host delays no others.
             found = merge_held_runs(
-                self.index.iter_granted(host.incarnation, host.actor_types, host.holding, self.retained)
+                self.index.iter_granted(host.incarnation, host.actor_types, host.holding, self.clear, self.retained)
             )
-            spans = exclude_actors(found, {key: actors for key, actors in self.retained.items() if actors})
+            spans = exclude_actors(found, self.retained)
             host.grants = tuple(self._add_retaining_hosts(each) if each.without else each for each in spans)
         return host.grants
 
