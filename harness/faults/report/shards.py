@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator, Sequence
 
+from harness.checkers.processes import MS
 from harness.checkers.shards import Ack, Overlap, find_overlaps, group_tenures, list_acks
 from harness.faults.report.charts import Chart
 from harness.faults.report.view import HOST_COLOURS, View, render_legend
@@ -73,12 +74,13 @@ def _draw_tenure(view: View, chart: Chart, tenure: Sequence[Ack], place: tuple[f
 
 
 def _iter_spans(tenure: Sequence[Ack]) -> Iterator[tuple[int, int]]:
-    first_ns = last_ns = tenure[0].received_ns
-    for each in tenure:
-        if each.received_ns - last_ns > GAP_NS:
+    """Yield the periods in which the process acknowledged probes, or worked on slow ones that it acknowledged."""
+    (first_ns, last_ns), *later = sorted((each.received_ns - each.held_ms * MS, each.received_ns) for each in tenure)
+    for begun_ns, ended_ns in later:
+        if begun_ns - last_ns > GAP_NS:
             yield first_ns, last_ns
-            first_ns = each.received_ns
-        last_ns = each.received_ns
+            first_ns = begun_ns
+        last_ns = max(last_ns, ended_ns)
     yield first_ns, last_ns
 
 
