@@ -62,6 +62,8 @@ def _choose_machine(bug: str) -> str:
     for name in NAMES:
         if any(f"/test_{name}" in test or f"[{name}]" in test or f"-{name}]" in test for test in tests):
             return name
+    if any("::test_seeded_overlap_bug" in test for test in tests):
+        return "turns"
     if walk := {"engine": "raft-steps", "entries": "turns"}.get(BUGS[bug].part):
         return walk
     if any("/races/" in test for test in tests):
@@ -144,7 +146,7 @@ def _run_searches(
     "time_ms",
     type=DurationMs(),
     help="Start batches of examples for this long, and at least one of each search.  "
-    "[default: up to a minute of CPU time for each search; 5m with --bug]",
+    "[default: up to about a minute of CPU time for each search; 5m with --bug]",
 )
 @click.option("--bug", metavar="NAME", help="Inject this seeded bug.")
 @click.option(

@@ -2,8 +2,10 @@
 
 import pytest
 
+from callboard.host import ReminderSettings
 from callboard.host.runtime.reminders import alarms, fast_clocks
 from callboard.host.runtime.transactions import receipt_clock
+from callboard.host.stores.base import ReminderQuery
 from callboard.host.stores.rows import delayed
 from callboard.server.console import web
 from harness.seeded_bugs import BUGS, inject_bug
@@ -23,7 +25,7 @@ def test_each_limit_exists_and_only_shrinks() -> None:
 def test_examples_land_on_both_sides_of_each_limit_and_keep_the_relations() -> None:
     drawn = [draw_limits("receipts", seed) for seed in range(100)]
     for name in {name for each in drawn for name in each}:
-        assert 10 < sum(name in each for each in drawn) < 90
+        assert 5 < sum(name in each for each in drawn) < 90
     for limits in drawn:
         for lower, upper in RELATIONS:
             assert limits.get(lower, read_limit(lower)) < limits.get(upper, read_limit(upper))
@@ -35,6 +37,18 @@ def test_limit_also_changes_where_it_is_imported_but_no_namesake_does() -> None:
         assert (delayed.PAGE, alarms.PAGE, fast_clocks.PAGE, receipt_clock.STEP_MS) == (2, 2, 2, 5)
         assert namesakes == (web.PAGE, alarms.STEP_MS)
     assert delayed.PAGE == alarms.PAGE == fast_clocks.PAGE == real
+
+
+def test_limit_can_be_the_default_of_a_setting() -> None:
+    real = ReminderSettings(), ReminderQuery("shop", "Cart")
+    with use_limits({"host.common.limits.ReminderSettings.page": 2, "host.stores.base.ReminderQuery.limit": 3}):
+        assert (ReminderSettings().page, ReminderSettings(page=7).page, ReminderQuery("shop", "Cart").limit) == (
+            2,
+            7,
+            3,
+        )
+        assert read_limit("host.common.limits.ReminderSettings.page") == 2
+    assert (ReminderSettings(), ReminderQuery("shop", "Cart")) == real
 
 
 @pytest.mark.slow

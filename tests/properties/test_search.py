@@ -14,7 +14,7 @@ from harness.cluster.processes import REPOSITORY
 from tests.properties.__main__ import main
 from tests.properties.races.walk import MACHINES as RACES
 from tests.properties.races.walk import walk_races
-from tests.properties.search import NAMES, plan_batches, run_batch
+from tests.properties.search import NAMES, WALK_CPU_S, plan_batches, run_batch
 from tests.properties.verdict import GUARANTEES, format_verdict, get_default_rule
 from tests.support.violations import name_violation
 
@@ -31,11 +31,11 @@ def test_counting_continues_after_a_failed_assumption() -> None:
     assert batch.counts["examples"] >= 10
 
 
-def test_handoff_walk_runs_first_and_for_a_minute_of_cpu_time() -> None:
-    cpu_s, planned = {"handoff": 0.0}, []
+def test_handoff_walk_runs_first_and_until_its_cpu_time_is_used() -> None:
+    cpu_s, planned = {"handoff": 0.0, "cluster": 1000}, []
     for name, seed in plan_batches(["cluster", "handoff"], 7, None, cpu_s):
         planned.append((name, seed))
-        cpu_s["handoff"] += 25
+        cpu_s["handoff"] += 0.4 * WALK_CPU_S["handoff"]
     assert planned == [("handoff", 7), ("handoff", 8), ("handoff", 9), ("cluster", 7)]
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from harness.cluster.processes import REPOSITORY
 from tests.properties import unreached
-from tests.properties.unreached import AREAS, PACKAGE, find_area, format_report
+from tests.properties.unreached import AREAS, PACKAGE, find_area, format_report, list_fixed_limits
 
 
 @pytest.mark.parametrize("area", AREAS)
@@ -30,3 +30,9 @@ def test_report_names_the_first_branch_that_was_not_taken(tmp_path: Path, monkey
     report = format_report({path: {"functions": functions, "summary": {"covered_branches": 1, "num_branches": 4}}})
     assert f"core:\n{path}:2: never goes to line 3: if a:\n{path}:6: unused never ran\n\n" in report
     assert "core 1 of 4 25%" in " ".join(report.split())
+
+
+def test_only_the_constants_that_no_search_shrinks_are_listed() -> None:
+    listed = "\n".join(list_fixed_limits(f"{PACKAGE}host/runtime/transactions/entry_cache.py"))
+    assert "never shrunk: OVERHEAD_BYTES = " in listed
+    assert "HOST_BYTES_MAX" not in listed

@@ -1,5 +1,7 @@
 """Run the searches under coverage.py, and list the branches of the code that they did not take.
 
+The list of each area begins with the numeric constants that no search shrinks.
+
 The ARGUMENTS are those of `python -m tests.properties`. Without any, all searches run, as in `make properties`.
 
 \b
@@ -7,6 +9,7 @@ Example:
   python -m tests.properties.unreached messages receipts --time 2m
 """
 
+import ast
 import json
 import os
 import subprocess
@@ -19,6 +22,7 @@ from typing import Any
 import click
 
 from harness.cluster.processes import REPOSITORY
+from tests.properties.limits import GROUPS
 
 AREAS = {
     "core": ("core/",),
@@ -56,12 +60,24 @@ def list_branches(path: str, report: Report) -> Iterator[str]:
                 yield f"{path}:{line}: never goes to {where}: {source[line - 1].strip()}"
 
 
+def list_fixed_limits(path: str) -> Iterator[str]:
+    """Yield a line for each constant of a file that looks like a size or a time, and that no example shrinks."""
+    module = path.removeprefix(PACKAGE).removesuffix(".py").replace("/", ".")
+    drawn = {name for group in GROUPS for name in group.values}
+    for statement in ast.parse((REPOSITORY / path).read_text(encoding="utf-8")).body:
+        match statement:
+            case ast.Assign([ast.Name(name)], ast.Constant(int() | float()) | ast.BinOp(left=ast.Constant(int()))):
+                if f"{module}.{name}" not in drawn:
+                    yield f"{path}:{statement.lineno}: never shrunk: {ast.unparse(statement)}"
+
+
 def format_report(files: Mapping[str, Report]) -> str:
     """Return the unreached branches of each area, followed by the share that the searches have taken."""
     branches, shares = list[str](), list[str]()
     for area in AREAS:
         own = {path: report for path, report in files.items() if find_area(path) == area}
-        branches += [f"\n{area}:", *(line for path, report in own.items() for line in list_branches(path, report))]
+        branches += [f"\n{area}:", *(line for path in own for line in list_fixed_limits(path))]
+        branches += (line for path, report in own.items() for line in list_branches(path, report))
         taken, total = (
             sum(each["summary"][key] for each in own.values()) for key in ("covered_branches", "num_branches")
         )

@@ -10,32 +10,48 @@ import ast
 import inspect
 import sys
 from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import cache
-from importlib import import_module
+from pkgutil import resolve_name
 from random import Random
 from types import ModuleType
+from typing import Any
 from unittest.mock import patch
 
 from tests.properties.limits import placement, runtime
 
-type Limits = Mapping[str, int]
-"""Values by the name of their constant, relative to the package `callboard`."""
+type Limits = Mapping[str, float]
+"""Values by the name of a constant, or of a class's setting, relative to the package `callboard`."""
 GROUPS = (*runtime.GROUPS, *placement.GROUPS)
 RELATIONS = (*runtime.RELATIONS, *placement.RELATIONS)
 """Pairs of limits of which safety needs the first to be the smaller."""
 
 
-def read_limit(name: str) -> int:
+@cache
+def _resolve(name: str) -> tuple[Any, str]:
+    """Return the module or class that has a limit, and its name there."""
+    owner, _, attribute = name.rpartition(".")
+    return resolve_name(f"callboard.{owner}"), attribute
+
+
+def read_limit(name: str) -> float:
     """Return the current value of a limit."""
-    module, _, constant = name.rpartition(".")
-    return int(getattr(import_module(f"callboard.{module}"), constant))
+    owner, attribute = _resolve(name)
+    if isinstance(owner, ModuleType):
+        return getattr(owner, attribute)
+    return inspect.signature(owner).parameters[attribute].default
 
 
-def draw_limits(search: str, seed: int) -> dict[str, int]:
+def read_limits(search: str) -> dict[str, float]:
+    """Return the current value of each limit that the examples of a search can shrink."""
+    return {name: read_limit(name) for group in GROUPS if search in group.searches for name in group.values}
+
+
+def draw_limits(search: str, seed: int) -> dict[str, float]:
     """Return the limits that differ from the real ones in one example. Some examples keep all, and some few."""
     random = Random(f"limits {seed}")  # a generator of its own, so that the example's other choices do not change
-    small = {name: values for group in GROUPS if search in group.searches for name, values in group.values.items()}
+    groups = [each for each in GROUPS if search in each.searches and (each.share == 1 or random.random() < each.share)]
+    small = {name: values for group in groups for name, values in group.values.items()}
     share = random.choice([0, 0.3, 0.6, 0.9])
     limits = {name: random.choice(values) for name, values in small.items() if random.random() < share}
     for lower, upper in RELATIONS:
@@ -46,19 +62,31 @@ def draw_limits(search: str, seed: int) -> dict[str, int]:
 
 @contextmanager
 def use_limits(limits: Limits) -> Iterator[None]:
-    """Replace constants in their modules, and in those of the product that have imported them by name."""
+    """Replace the defaults of settings, and constants wherever the product has defined or imported them."""
     with ExitStack() as patches:
         for name, value in limits.items():
-            module, _, constant = name.rpartition(".")
-            for each in _list_holders(f"callboard.{module}", constant):
-                patches.enter_context(patch.object(each, constant, value))
+            owner, attribute = _resolve(name)
+            if isinstance(owner, ModuleType):
+                for each in _list_holders(owner, attribute, len(sys.modules)):
+                    patches.enter_context(patch.object(each, attribute, value))
+            else:
+                patches.enter_context(_patch_default(owner.__init__, attribute, value))
         yield
 
 
-def _list_holders(module: str, constant: str) -> list[ModuleType]:
+def _patch_default(function: Any, parameter: str, value: float) -> AbstractContextManager[object]:
+    if parameter in (function.__kwdefaults__ or ()):
+        return patch.dict(function.__kwdefaults__, {parameter: value})
+    defaults, code = list(function.__defaults__), function.__code__
+    defaults[code.co_varnames.index(parameter) - code.co_argcount] = value
+    return patch.object(function, "__defaults__", tuple(defaults))
+
+
+@cache
+def _list_holders(module: ModuleType, constant: str, _loaded_modules: int) -> list[ModuleType]:
     """Return the module that defines a constant, and those that have imported it. Others may have one of that name."""
     loaded = [each for name, each in sys.modules.items() if name.startswith("callboard.") and constant in vars(each)]
-    return [import_module(module), *(each for each in loaded if (module, constant) in _read_imports(each))]
+    return [module, *(each for each in loaded if (module.__name__, constant) in _read_imports(each))]
 
 
 @cache

@@ -1,4 +1,4 @@
-"""What disturbs the pipelined actor: a store that reorders and fails, small caches, repeats and slow admission."""
+"""What disturbs the pipelined actor: a store that reorders and fails, repeats and slow admission."""
 
 import asyncio
 from collections.abc import Awaitable, Iterator
@@ -9,7 +9,6 @@ from unittest.mock import patch
 from callboard.host import CallError, Commit, MessageLimitError, StateStore, StoreError, StoreUnavailableError
 from callboard.host.runtime.messages.delivery import MessageDelivery
 from callboard.host.runtime.messages.pairs import Pair
-from callboard.host.runtime.transactions import entry_cache, receipts
 from callboard.host.runtime.turns.runner import TurnRunner
 from callboard.host.stores.rows.messages import Message
 from tests.properties.pipeline.actors import Hot, Run
@@ -75,7 +74,7 @@ class FaultyStore:
 
 @contextmanager
 def disturb(run: Run) -> Iterator[None]:
-    """Shrink the caches, repeat the calls of messages, and delay admission."""
+    """Repeat the calls of messages, and delay admission."""
     random, call, admit = run.random, MessageDelivery._call, TurnRunner._admit
     repeat_rate, delay_rate = random.choice([0, 0.1, 0.4]), random.choice([0, 0.3])
 
@@ -93,10 +92,5 @@ def disturb(run: Run) -> Iterator[None]:
     def admit_late(self: TurnRunner, *arguments: Any) -> Awaitable[None] | None:
         return admit(self, *arguments) or (asyncio.sleep(0.003) if random.random() < delay_rate else None)
 
-    with (
-        patch.object(receipts, "RECENT_MAX", random.choice([1, 8, 256])),
-        patch.object(entry_cache, "HOST_BYTES_MAX", random.choice([0, 1000, 4000, 1 << 20])),
-        patch.object(MessageDelivery, "_call", call_twice),
-        patch.object(TurnRunner, "_admit", admit_late),
-    ):
+    with patch.object(MessageDelivery, "_call", call_twice), patch.object(TurnRunner, "_admit", admit_late):
         yield

@@ -11,10 +11,11 @@ from contextlib import suppress
 from random import Random
 from typing import Any, cast
 
+from callboard.core.state.slot_records import HandoffSettings
 from callboard.host import ActorFailedError, ActorKey, CallError, MemoryStore, StateStore
 from callboard.host.stores.scan import list_actor_reminders
 from callboard.testing import ActorTestCluster
-from callboard.testing import run as run_on_virtual_time
+from callboard.testing.virtual_time import run as run_on_virtual_time
 from harness.checkers.violation import PropertyViolation
 from tests.properties.pipeline.actors import KEYS, STEPS, Book, Hot, Run, Sender, Sink, Step, describe
 from tests.properties.pipeline.faults import FaultyStore, disturb
@@ -129,7 +130,13 @@ def _check_effects(load: Load, book: Book, sent: dict[str, int]) -> Iterator[tup
 async def _play(run: Run, seed: int, real: StateStore) -> None:
     store = FaultyStore(real, run)
     cluster = ActorTestCluster(
-        [Hot, Sink, Sender], hosts=2, store=cast("StateStore", store), seed=seed, slot_bits=4, latency_ms=(0, 1)
+        [Hot, Sink, Sender],
+        hosts=2,
+        handoff=HandoffSettings(tick_ms=1500),
+        store=cast("StateStore", store),
+        seed=seed,
+        slot_bits=4,
+        latency_ms=(0, 1),
     )
     async with cluster:
         load = Load(run, cluster, store)

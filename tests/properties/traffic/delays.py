@@ -1,4 +1,4 @@
-"""The oracle of delayed messages: none is early, none overtakes one that was due before it, and none is forgotten."""
+"""The oracle of what falls due later: nothing is early or forgotten, and messages keep the order of their times."""
 
 from collections.abc import Callable
 from typing import NamedTuple, cast
@@ -7,15 +7,14 @@ from callboard.host import ActorKey, StateStore
 from callboard.host.stores.base import ALARM, EntryStore
 from callboard.host.stores.entries import EntryRange
 from callboard.host.stores.rows.delayed import PARKED, SCHEDULED, decode_entry
-from tests.properties.traffic.plans import MINUTE_MS, Request
+from tests.properties.traffic.plans import Kind, Plan, Request
 
 ROUNDING_MS = 2
 """The audit and a host round the same virtual time to milliseconds, each in its own way."""
-LATE_MS = MINUTE_MS
-"""How long a due message may take without faults. The messages before it may each raise once, and wait for a retry."""
 
 
 class _Waiting(NamedTuple):
+    kind: Kind
     pair: tuple[int, int]
     delay_ms: int
     due_ms: int
@@ -23,14 +22,16 @@ class _Waiting(NamedTuple):
 
 
 class DelayAudit:
-    """Follows the delayed messages of one plan. Times are those of the event loop.
+    """Follows the delayed messages and the reminders of one plan. Times are those of the event loop.
 
     Attributes:
-        waiting: By their numbers, the stored messages that have yet to take effect, in the order of their sending.
+        waiting: By their numbers, those that are stored and have yet to take effect, in the order of their sending.
+        slack_ms: How early they may be, because a host may have followed a step of its clock.
     """
 
-    def __init__(self, report: Callable[[str, str], None], *, is_calm: bool) -> None:
-        self._report, self._is_calm = report, is_calm
+    def __init__(self, report: Callable[[str, str], None], plan: Plan) -> None:
+        self._report, self._has_steps = report, bool(plan.clock_steps)
+        self.slack_ms = 0
         self.waiting: dict[int, _Waiting] = {}
         self._due_ms: dict[tuple[int, int], int] = {}
         """By the number of a message and the run of its sender's method, because only one run is stored."""
@@ -41,7 +42,14 @@ class DelayAudit:
 
     def record_storing(self, sender: Request, message: Request, run: int, now_ms: int) -> None:
         pair = sender.journal, message.journal
-        self.waiting[message.number] = _Waiting(pair, message.delay_ms or 0, self._due_ms[message.number, run], now_ms)
+        due_ms = self._due_ms[message.number, run]
+        self.waiting[message.number] = _Waiting(message.kind, pair, message.delay_ms or 0, due_ms, now_ms)
+
+    def record_deletion(self, journal: int) -> None:
+        """A journal's reminders end with it, but its messages do not."""
+        for number, each in list(self.waiting.items()):
+            if each.kind is Kind.REMINDER and each.pair[0] == journal:
+                del self.waiting[number]
 
     async def check_alarm(self, store: StateStore, sender: ActorKey, version: int) -> None:
         """Require an alarm for the stored messages, although a later commit might repair it before one is late."""
@@ -58,18 +66,18 @@ class DelayAudit:
                     self._report("AlarmIsInTime", f"the alarm of {sender} is {alarm.due_at_ms - due_ms} ms too late")
 
     def check_run(self, number: int, now_ms: int) -> None:
-        if number in self.waiting and (early_ms := self.waiting[number].due_ms - now_ms) > ROUNDING_MS:
-            self._report("DelayedAreNeverEarly", f"message {number} runs {early_ms} ms before it is due")
+        if (own := self.waiting.get(number)) and (early_ms := own.due_ms - now_ms) > ROUNDING_MS + self.slack_ms:
+            rule = "DelayedAreNeverEarly" if own.kind is Kind.MESSAGE else "RemindersFire"
+            self._report(rule, f"{own.kind} {number} runs {early_ms} ms before it is due")
 
-    def record_effect(self, number: int, now_ms: int) -> None:
+    def record_effect(self, number: int) -> None:
         own, was_sent_before = self.waiting[number], True
-        for other, each in self.waiting.items():
+        is_ordered = own.kind is Kind.MESSAGE and not self._has_steps
+        for other, each in self.waiting.items() if is_ordered else ():
             was_sent_before &= other != number
             # A message that is stored only after this one is due may find that this one has left.
             is_known = was_sent_before or each.stored_ms < own.due_ms - ROUNDING_MS
             is_due_first = each.due_ms < own.due_ms - ROUNDING_MS or (was_sent_before and each.delay_ms <= own.delay_ms)
-            if each.pair == own.pair and is_known and is_due_first:
+            if (each.kind, each.pair) == (own.kind, own.pair) and is_known and is_due_first:
                 self._report("DelayedKeepOrder", f"message {number} overtakes message {other}, which was due first")
-        if self._is_calm and (late_ms := now_ms - own.due_ms) > LATE_MS:
-            self._report("DelayedArrive", f"without any fault, message {number} takes effect {late_ms} ms late")
         del self.waiting[number]

@@ -13,13 +13,14 @@ from harness.checkers.violation import PropertyViolation
 from harness.seeded_bugs import BUGS, inject_bug
 from tests.properties.limits import draw_limits, use_limits
 from tests.properties.reference.faulty_link import InstantStore
-from tests.properties.traffic.plans import Plan, draw_bursts, draw_messages, draw_overload, draw_receipts
+from tests.properties.traffic.draws import draw_bursts, draw_messages, draw_overload, draw_receipts
+from tests.properties.traffic.plans import Plan
 from tests.properties.traffic.walk import check_plan, find_seed
 
 pytestmark = pytest.mark.slow
 
 DRAWS: dict[str, Callable[[Random], Plan]] = {
-    "turns": draw_bursts,
+    "bursts": draw_bursts,
     "messages": draw_messages,
     "receipts": draw_receipts,
     "overload": draw_overload,
@@ -38,42 +39,51 @@ def test_keys_entries_and_messages_count_once(kind: str, request: pytest.Fixture
             for seed in range(8 if kind == "memory" else 2):
                 with use_limits(draw_limits(search, seed)):
                     exercised += check_plan(draw(Random(seed)), store)
-    assert {"shared commits", "messages", "repeated answers", "cleanups", "BusyError"} <= exercised.keys()
+    assert {"shared commits", "messages", "delayed messages", "repeated answers", "BusyError"} <= exercised.keys()
 
 
-def case(search: str, bug: str, rule: str) -> object:
-    return pytest.param(search, bug, rule, id=f"{bug}-{search}", marks=pytest.mark.catches(bug))
+def case(search: str, bug: str, rule: str, first: int = 0) -> object:
+    """`make properties BUG=` takes the name of the search from the id.
+
+    The `first` seed skips those that are known to pass. If a change makes it stale, the test only takes longer.
+    """
+    return pytest.param(search, bug, rule, first, id=f"{bug}-{search}", marks=pytest.mark.catches(bug))
 
 
 @pytest.mark.parametrize(
-    ("search", "bug", "rule"),
+    ("search", "bug", "rule", "first"),
     [
-        case("turns", "shared_commit_skips_ahead", "EntriesFollowState"),
-        case("turns", "shared_commit_keeps_the_first_entry", "EntriesFollowState"),
-        case("turns", "rejection_fails_all_that_share_it", "NoUnexpectedErrors"),
-        case("turns", "turns_reply_before_commit", "SeenIsStored"),
-        case("messages", "shared_commit_reorders_messages", "MessagesApplyOnce"),
-        case("messages", "message_rows_sort_as_text", "MessagesApplyOnce"),
-        case("messages", "messages_cannot_send_messages", "MessagesArrive"),
-        case("receipts", "sweep_trusts_the_last_row", "CallsApplyOnce"),
-        case("receipts", "own_keys_ignore_the_timeout", "CallsApplyOnce"),
-        case("receipts", "receipts_end_with_the_hosts_deadline", "CallsApplyOnce"),
-        case("receipts", "forgotten_keys_leave_the_floor", "CallsApplyOnce"),
-        case("receipts", "exceptions_leave_no_receipt", "AnswersAreTrue"),
+        case("bursts", "shared_commit_skips_ahead", "EntriesFollowState", 15),
+        case("bursts", "shared_commit_keeps_the_first_entry", "EntriesFollowState"),
+        case("bursts", "rejection_fails_all_that_share_it", "NoUnexpectedErrors", 30),
+        case("bursts", "turns_reply_before_commit", "SeenIsStored"),
+        case("messages", "shared_commit_reorders_messages", "MessagesApplyOnce", 12),
+        case("messages", "message_rows_sort_as_text", "MessagesApplyOnce", 12),
+        case("messages", "messages_cannot_send_messages", "MessagesArrive", 3),
+        case("messages", "full_pages_end_the_alarm", "AlarmIsInTime", 2),
+        case("messages", "activations_forget_the_alarm", "AlarmIsInTime", 16),
+        case("messages", "parked_messages_need_no_alarm", "AlarmIsInTime", 2),
+        case("bursts", "alarm_shares_a_commit", "AlarmIsInTime"),
+        case("messages", "delays_are_ignored", "DelayedAreNeverEarly", 3),
+        case("receipts", "sweep_trusts_the_last_row", "CallsApplyOnce", 15),
+        case("receipts", "own_keys_ignore_the_timeout", "CallsApplyOnce", 5),
+        case("receipts", "receipts_end_with_the_hosts_deadline", "CallsApplyOnce", 12),
+        case("receipts", "forgotten_keys_leave_the_floor", "CallsApplyOnce", 5),
+        case("receipts", "exceptions_leave_no_receipt", "AnswersAreTrue", 12),
         case("receipts", "cleanup_is_early", "CallsApplyOnce"),
-        case("receipts", "cleanup_skips_generated_keys", "ReceiptsExpire"),
-        case("overload", "late_turn_reported_as_not_executed", "DefiniteOrUnknown"),
+        case("receipts", "cleanup_skips_generated_keys", "ReceiptsExpire", 28),
+        case("overload", "late_turn_reported_as_not_executed", "DefiniteOrUnknown", 4),
     ],
 )
-def test_seeded_bug_is_found(search: str, bug: str, rule: str) -> None:
+def test_seeded_bug_is_found(search: str, bug: str, rule: str, first: int) -> None:
     with inject_bug(BUGS[bug]):
-        assert find_seed(search, DRAWS[search], rule) is not None
+        assert find_seed(search, DRAWS[search], rule, first) is not None
 
 
 @pytest.mark.catches("sweep_trusts_the_last_row")
 def test_violation_names_its_rule_and_a_shrunk_plan() -> None:
     with inject_bug(BUGS["sweep_trusts_the_last_row"]):
-        seed = find_seed("receipts", draw_receipts, "CallsApplyOnce")
+        seed = find_seed("receipts", draw_receipts, "CallsApplyOnce", 15)
         assert seed is not None
         with use_limits(draw_limits("receipts", seed)):
             plan = draw_receipts(Random(seed))

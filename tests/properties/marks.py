@@ -1,6 +1,6 @@
 """Generated values of generated classes come back with the same shared objects, set fields and offsets."""
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from dataclasses import field, make_dataclass
 from datetime import datetime, timedelta, timezone
 from random import Random
@@ -9,10 +9,8 @@ from typing import Any, NamedTuple, get_args, get_origin
 import attrs
 import msgspec
 import pydantic
-import pytest
 
 from callboard.host.actor.state import Persistent
-from harness.seeded_bugs import BUGS, inject_bug
 
 LIBRARIES = ("dataclass", "attrs", "struct", "array", "tuple", "model", "pydantic dataclass")
 
@@ -114,46 +112,21 @@ def make_class(library, name, fields, is_frozen):
     return kind if library == "dataclass" else pydantic.dataclasses.dataclass(kind, frozen=is_frozen)
 
 
-def check_round_trips(seeds):
-    """Return how many of the values had marks."""
-    marked = 0
-    for seed in seeds:
-        generator = Generator(seed)
-        kind, older, value = generator.make_root()
-        declared, old = Persistent(kind, 1, None), Persistent(older, 1, None)
-        expected, stored = generator.describe(value, {}), declared.encode(value)
-        declared.check(value, stored, b"")
-        marked += stored[1] == 0x93
+def walk_marks(seed):
+    """Save a value, and check what a load, an upgrade and a save by an older release make of it."""
+    generator = Generator(seed)
+    kind, older, value = generator.make_root()
+    declared, old = Persistent(kind, 1, None), Persistent(older, 1, None)
+    expected, stored = generator.describe(value, {}), declared.encode(value)
+    declared.check(value, stored, b"")
 
-        loaded = old.decode(stored)
-        resaved, _ = old.restore_fields([old.find_unknown_fields(loaded, stored)], loaded, old.encode(loaded))
-        results = {
-            "a load": declared.decode(stored),
-            "an upgrade": Persistent(kind, 2, lambda _, plain: plain).decode(stored),
-            "a save by an older release": declared.decode(resaved),
-        }
-        for event, back in results.items():
-            assert generator.describe(back, {}) == expected, f"seed {seed}: the value differs after {event}"
-    return marked
-
-
-def test_generated_values_come_back_the_same():
-    assert check_round_trips(range(4)) >= 2
-
-
-@pytest.mark.slow
-def test_many_generated_values_come_back_the_same():
-    assert check_round_trips(range(4, 60)) >= 40
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "name",
-    [
-        pytest.param(name, marks=pytest.mark.catches(name))
-        for name in ("empty_collections_are_not_linked", "unset_fields_are_not_noted", "foreign_notes_are_dropped")
-    ],
-)
-def test_seeded_bug_is_detected(name):
-    with inject_bug(BUGS[name]), pytest.raises(AssertionError, match="the value differs"):
-        check_round_trips(range(150))
+    loaded = old.decode(stored)
+    resaved, _ = old.restore_fields([old.find_unknown_fields(loaded, stored)], loaded, old.encode(loaded))
+    results = {
+        "a load": declared.decode(stored),
+        "an upgrade": Persistent(kind, 2, lambda _, plain: plain).decode(stored),
+        "a save by an older release": declared.decode(resaved),
+    }
+    for event, back in results.items():
+        assert generator.describe(back, {}) == expected, f"seed {seed}: the value differs after {event}"
+    return Counter({"values with marks": int(stored[1] == 0x93)})
