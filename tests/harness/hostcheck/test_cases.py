@@ -3,7 +3,8 @@
 import asyncio
 import re
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Collection
+from itertools import batched
 
 import pytest
 
@@ -61,9 +62,13 @@ CAUGHT = {
     "replaced": ("replaced_hosts_rejoin", "no new incarnation"),
 }
 """For each case, a seeded bug and a part of the reason for which the case must fail."""
+GROUPS = list(batched(CAUGHT, 4, strict=False))
+"""The cases that catch their bugs in one test. With a single test, one share of the seeded bugs would have them all."""
 
 
-async def run_cases(module: Callable[[str], list[str]], repeats: Callable[[str, Report], bool]) -> dict[str, Report]:
+async def run_cases(
+    names: Collection[str], module: Callable[[str], list[str]], repeats: Callable[[str, Report], bool]
+) -> dict[str, Report]:
     """Run each case with its Python module. Run those that `repeats` selects again, with fewer at a time."""
     reports: dict[str, Report] = {}
 
@@ -73,28 +78,35 @@ async def run_cases(module: Callable[[str], list[str]], repeats: Callable[[str, 
                 reports[name] = await Trial(CASES[name], [sys.executable, "-m", *module(name)], timeout_s=200).run()
 
     for slots in map(asyncio.Semaphore, (6, 2, 1, 1, 1)):
-        await asyncio.gather(*(run(name, slots) for name in CASES))
+        await asyncio.gather(*(run(name, slots) for name in names))
     return reports
 
 
 @pytest.mark.slow
 async def test_python_host_passes() -> None:
     program = ["harness.hostcheck.python_host"]
-    reports = await run_cases(lambda _: program, lambda _, report: report.verdict is Verdict.INCONCLUSIVE)
+    reports = await run_cases(CASES, lambda _: program, lambda _, report: report.verdict is Verdict.INCONCLUSIVE)
     others = [describe(CASES[name], each) for name, each in reports.items() if each.verdict is not Verdict.PASSED]
     assert not others, "\n".join(others)
 
 
 @pytest.mark.slow
-@pytest.mark.catches(*(bug for bug, _ in CAUGHT.values()), in_subprocess=True)
-async def test_each_case_catches_a_bug() -> None:
+@pytest.mark.parametrize(
+    "names",
+    [
+        pytest.param(names, marks=pytest.mark.catches(*(CAUGHT[name][0] for name in names), in_subprocess=True))
+        for names in GROUPS
+    ],
+    ids=" ".join,
+)
+async def test_each_case_catches_a_bug(names: Collection[str]) -> None:
     def program(name: str) -> list[str]:
         return ["tests.harness.hostcheck.buggy_host", CAUGHT[name][0]]
 
     def is_missed(name: str, report: Report) -> bool:
         return report.verdict is not Verdict.FAILED or CAUGHT[name][1] not in report.reason
 
-    reports = await run_cases(program, is_missed)  # even a short stall can hide a bug, or change its symptom
+    reports = await run_cases(names, program, is_missed)  # even a short stall can hide a bug, or change its symptom
     missed = [describe(CASES[name], report) for name, report in reports.items() if is_missed(name, report)]
     assert not missed, "\n".join(missed)
 
