@@ -76,15 +76,19 @@ def is_python_check(check: str) -> bool:
     )
 
 
+# Each case changes one file, and parsing the others again would take most of its time.
+parse_tla, load_models = cache(parse_module), cache(load_suite)
+
+
 def find_problems(sources: Mapping[str, str]) -> Iterator[str]:
-    configs = load_suite(ROOT / "tla").configs
+    configs = load_models(ROOT / "tla").configs
     to_code, to_spec = set[tuple[str, str]](), set[tuple[str, str]]()
     for path, text in sources.items():
         if path not in ACTIONS:
             to_spec.update(list_spec_links(text, ast.parse(text), f"{path}::"))
             continue
         commands = {f"tla/check {each.name}" for each in configs if each.source.stem == Path(path).stem}
-        for name, action in parse_module(text).definitions.items():
+        for name, action in parse_tla(text).definitions.items():
             functions, checks = read_tags("code", text, action.line), read_tags("check", text, action.line)
             to_code.update((f"{path}::{name}", each) for each in functions)
             is_of_system = name in ACTIONS[path] and all(each.owner != "environment" for each in action.actors)

@@ -27,13 +27,13 @@ ACTORS = [f"actor-{number}" for number in range(28)] + ["zoë", "名前"]
 
 def build_and_test(directory: Path) -> Path:
     """Follow the example's README in a copy, check the vectors, and return the binary."""
-    go = find_program("go", "install Go 1.24 or newer")
+    go = find_program("go", "install Go 1.27 or newer")
     for path in (SOURCE, "spec/protos"):
         shutil.copytree(REPOSITORY / path, directory / path, ignore=shutil.ignore_patterns("gen", "go-router"))
     shutil.copy(REPOSITORY / "spec/vectors.json", directory / "spec")
     environment = os.environ | {"PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"}
-    for command in ("generate", "test", "build"):
-        subprocess.run([go, command], cwd=directory / SOURCE, env=environment | {"CGO_ENABLED": "0"}, check=True)
+    for command in (["generate"], ["test", "-vet=off"], ["build"]):  # vet would also analyze gRPC and all that it uses
+        subprocess.run([go, *command], cwd=directory / SOURCE, env=environment | {"CGO_ENABLED": "0"}, check=True)
     return directory / SOURCE / "go-router"
 
 

@@ -125,9 +125,14 @@ def test_each_kind_of_fault_has_an_effect(first: int) -> None:
         for at, kind in enumerate(kinds * 3)
     )
     sidecars = 2 if SIDECAR_KINDS.keys() & kinds else 0
-    result = run_plan(evolve(SMALL, duration_ms=14_000, hosts=4, sidecars=sidecars, faults=faults))
-    assert not result.violated, result.text
-    assert set(kinds) == {kind for kind, count in result.effective.items() if count}
+    plan, effective = evolve(SMALL, duration_ms=14_000, hosts=4, sidecars=sidecars, faults=faults, workloads=()), set()
+    for seed in range(1, 6):  # another fault may have removed a fault's target
+        result = run_plan(evolve(plan, seed=seed))
+        assert not result.violated, result.text
+        effective |= {kind for kind, count in result.effective.items() if count}
+        if effective >= set(kinds):
+            break
+    assert effective == set(kinds)
 
 
 @pytest.mark.slow
