@@ -15,7 +15,7 @@ concurrency:
 jobs:
   test:
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: 45
     container: # as root on Debian, make installs the programs that the slow tests need
       image: python:3.15-bookworm
       options: --init --shm-size=1g

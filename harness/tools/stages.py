@@ -16,8 +16,8 @@ from attrs import Factory, define, frozen
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 PROGRESS_INTERVAL_S = 20
-WORKERS = 3
-"""One more than the cores of a small machine, because many tests wait for processes."""
+WORKERS = {"fast": 3, "slow": 4}
+"""More than the two cores of a small machine, because many tests wait for processes and their timeouts."""
 PYTEST_COUNT = re.compile(r"(\d+) (passed|failed|error|skipped)")
 
 
@@ -58,7 +58,7 @@ def choose_share(shares: int, product: Path = REPOSITORY / "impl" / "callboard")
 
 
 def plan_stages(tiers: Collection[str], share: str | None = None) -> list[Stage]:
-    """Return the stages of the given tiers. With a share, only that of the slow tests that catch seeded bugs runs."""
+    """Return the stages of the given tiers. With a share, only that of the seeded bugs and mutants runs."""
     stages = []
     if "lint" in tiers:
         stages += [
@@ -72,22 +72,22 @@ def plan_stages(tiers: Collection[str], share: str | None = None) -> list[Stage]
         stages.append(Stage("spec", "TLC: CP membership, convergence, one owner", ["tla/check"]))
     if "slow" in tiers:
         tlc = "python -m harness.modelcheck"
+        quick = f"{tlc} --tier quick --share {share}" if share else f"{tlc} --tier quick"
         stages += [
-            Stage("models", "TLC on small models of every protocol", [f"{tlc}.archive", f"{tlc} --tier quick"]),
+            Stage("models", "TLC on small models of every protocol", [f"{tlc}.archive", quick]),
             Stage("proofs", "safety for any number of hosts", ["python -m harness.proof.theorems"]),
         ]
     # Both tiers share one pytest session, which collects the tests once and keeps its workers busy to the end.
     if markers := {tier: each for tier, each in (("fast", "not slow"), ("slow", "slow")) if tier in tiers}:
         selection = f"({' or '.join(markers.values())}) and not live and not control"
-        pytest = (
-            f"python -m pytest -q -n {WORKERS} --dist=worksteal --hypothesis-seed=0 --durations=15 -m '{selection}'"
-        )
+        workers = f"-n {max(WORKERS[tier] for tier in markers)} --dist=worksteal"
+        pytest = f"python -m pytest -q {workers} --hypothesis-seed=0 --durations=15 -m '{selection}'"
         # This collection also compiles every test module. In a fresh clone, each worker would otherwise do so.
-        claims = "python -m tests.seeded_bugs.claims"
+        claims = ["python -m tests.seeded_bugs.claims"] if "fast" in tiers else []
         about = f"the {' and '.join(markers)} tests"
         if share:
             about, pytest = f"{about}; seeded bugs: {share}", f"{pytest} --catches-share {share}"
-        stages.append(Stage("tests", about, [claims, pytest], is_pytest=True))
+        stages.append(Stage("tests", about, [*claims, pytest], is_pytest=True))
     return stages
 
 
@@ -95,6 +95,7 @@ def run_stage(stage: Stage) -> Outcome:
     """Run the commands of a stage until one fails."""
     environment = os.environ | {"PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ.get('PATH', '')}"}
     environment.pop("PYTHONDONTWRITEBYTECODE", None)  # otherwise hundreds of processes each recompile callboard
+    environment["CGO_ENABLED"] = "0"  # as in setup.sh, so that Go reuses the standard library that it compiled there
     outcome = Outcome(stage)
     for arguments in map(shlex.split, stage.commands):
         with subprocess.Popen(
@@ -147,7 +148,7 @@ def _count_tests(lines: Sequence[str]) -> str:
 @click.option(
     "--shares",
     type=click.IntRange(1),
-    help="Run only one of so many shares of the slow tests that catch a seeded bug. The product's source selects it.",
+    help="Run only one of so many shares of the slow seeded bugs and TLC's mutants. The product's source selects it.",
 )
 def main(tiers: Sequence[str], shares: int | None) -> None:
     """Run the selected tiers."""

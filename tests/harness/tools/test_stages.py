@@ -32,7 +32,7 @@ def test_make_test_leaves_lint_to_ci() -> None:
     assert [stage.name for stage in plan_stages(["fast"])] == ["spec", "tests"]
     script = (REPOSITORY / ".ci" / "run").read_text()
     assert re.findall(r"^make (\w+)", script, re.MULTILINE) == ["test", "setup"]
-    assert script.partition("harness.tools.stages")[2].split() == ["lint", "slow", "--shares", "8"]
+    assert script.partition("harness.tools.stages")[2].split() == ["lint", "slow", "--shares", "16"]
 
 
 def test_share_follows_the_products_source(tmp_path: Path) -> None:
@@ -43,7 +43,9 @@ def test_share_follows_the_products_source(tmp_path: Path) -> None:
         (tmp_path / "README.md").write_text(str(number))
         assert choose_share(3, tmp_path) == share
     assert chosen == {"1/3", "2/3", "3/3"}
-    assert plan_stages(["slow"], "2/3")[-1].commands[-1].endswith("--catches-share 2/3")
+    commands = {stage.name: stage.commands[-1] for stage in plan_stages(["slow"], "2/3")}
+    assert commands["tests"].endswith("--catches-share 2/3")
+    assert commands["models"].endswith("--share 2/3")
 
 
 def test_help_lists_every_target_on_one_screen() -> None:
