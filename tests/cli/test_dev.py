@@ -171,8 +171,7 @@ def test_dev_raises_the_feature_level_only_on_request(tmp_path: Path) -> None:
     use = (sys.executable, "-m", "callboard", "namespace", "create", "shop")
     assert run_to_completion(directory, *dev, "--feature-level=1", "--", *use).returncode == 0
     assert "feature level 1" in run_to_completion(directory, *dev, "--", *status).stdout
-    wait = ("timeout", str(DEADLINE_S), "sh", "-c", 'until "$@" | grep "feature level 2"; do :; done', "sh", *status)
-    assert "feature level 2" in run_to_completion(directory, *dev, "--feature-level=2", "--", *wait).stdout
+    assert "feature level 2" in run_to_completion(directory, *dev, "--feature-level=2", "--", *status).stdout
 
 
 @pytest.mark.slow

@@ -11,7 +11,7 @@ from harness.deployments.runbooks.earlier_wheel import RELEASES, unpack_wheel
 
 @pytest.fixture(scope="module")
 def version(request: pytest.FixtureRequest) -> str:
-    return getattr(request, "param", "1.0.0")
+    return request.param
 
 
 @pytest.fixture(scope="module")

@@ -66,6 +66,16 @@ def test_only_an_outdated_replica_is_told_to_upgrade(known: int | None, remedy: 
     assert finding.remedy.startswith(remedy)
 
 
+@pytest.mark.parametrize(("level", "remedy"), [(1, "Hosts of this release need"), (2, "First upgrade all hosts")])
+def test_hosts_are_not_sent_to_a_cluster_that_they_refuse(level: int, remedy: str) -> None:
+    replies = make_replies("aaa")
+    for each in replies:
+        each.feature_level, each.health.feature_level_known = level, 3
+    (finding,) = diagnose(collect(replies))
+    assert finding.remedy.startswith(remedy)
+    assert f"--feature-level {level + 1}" in finding.remedy
+
+
 @pytest.mark.parametrize(
     ("syncs_ms", "lease_ms", "lease"),
     [

@@ -4,7 +4,7 @@ Such a namespace has the single actor type `SHARD_TYPE`, whose slot N is shard N
 record repeats the namespace's count. Everything else, from the assignment to the handoff, is the same as for actors.
 """
 
-from callboard.core.state.feature_levels import SHARDS_LEVEL
+from callboard.core.state.feature_levels import SHARDS_LEVEL, explain_low_level
 from callboard.core.state.slot_records import SLOT_BITS_MIN, HostNamespace, HostRecord, slot_of
 from callboard.core.state.versions import Policy
 from callboard.util.text import format_command
@@ -29,13 +29,7 @@ def find_count_problem(shards: int, policy: Policy) -> str | None:
 
 def find_level_problem(feature_level: int) -> str | None:
     """Return a one-line error with the remedy if a cluster at this level cannot have shards, otherwise None."""
-    if feature_level >= SHARDS_LEVEL:
-        return None
-    found = f"at level {feature_level}" if feature_level else "below it"  # 0: an earlier release does not tell
-    return (
-        f"shards need feature level {SHARDS_LEVEL}, but the cluster is {found}. Upgrade every "
-        f"replica and host, and then restart the replicas with: callboard serve --feature-level {SHARDS_LEVEL}"
-    )
+    return explain_low_level("shards", SHARDS_LEVEL, feature_level) if feature_level < SHARDS_LEVEL else None
 
 
 def find_agent_problem(host: HostRecord, policy: Policy) -> str | None:

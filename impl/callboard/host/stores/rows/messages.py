@@ -23,7 +23,7 @@ from callboard.host.stores.base import MESSAGE_PREFIX, ActorKey, Reminder
 
 ARGUMENT_BYTES_MAX = 64 * 1024
 _SCHEDULE = "message"
-"""Hosts of 1.0 cannot parse this schedule, so they keep the row instead of passing it to `on_reminder`."""
+"""What a message's row stores as its schedule. No reminder can have this one."""
 
 
 class MessageStore(Protocol):

@@ -30,7 +30,7 @@ FORGET_MAX = 10_000
 """How many receipts `forget_unused` removes in one transaction."""
 
 _VERSION_1 = b"\xc1\x92\x01"
-"""Begins an entry of schema version 1, so the tools of 1.1 can print these too."""
+"""A receipt is stored like any entry of schema version 1, which begins with these bytes."""
 _UINT_64 = b"\xcf"
 _INDEX_VALUE = _VERSION_1 + msgspec.msgpack.encode(None)
 _PREFIXES = CALLERS_KEYS.first, GENERATED_KEYS.first

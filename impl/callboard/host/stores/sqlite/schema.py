@@ -47,7 +47,7 @@ CREATE TABLE IF NOT EXISTS callboard_class (
     namespace TEXT NOT NULL, type TEXT NOT NULL, record BLOB NOT NULL, PRIMARY KEY (namespace, type)
 );
 CREATE TABLE IF NOT EXISTS callboard_progress (namespace TEXT PRIMARY KEY, progress INTEGER NOT NULL) WITHOUT ROWID;
--- A deletion replaces the actor's row. As a trigger, this also works for the hosts of 1.0, which know no entries.
+-- A deletion replaces the actor's row. Running hosts of earlier releases rely on this trigger too.
 DROP TRIGGER IF EXISTS callboard_deleted;
 CREATE TRIGGER callboard_deleted AFTER INSERT ON callboard_actor WHEN NEW.value IS NULL BEGIN
     -- As two ranges of the index, so that the reserved entries between them are not visited.
