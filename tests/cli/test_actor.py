@@ -15,7 +15,17 @@ import asyncpg
 import pytest
 from attrs import evolve
 
-from callboard.host import Actor, ActorKey, Commit, MemoryStore, PostgresStore, SqliteStore, method, persistent
+from callboard.host import (
+    Actor,
+    ActorKey,
+    Commit,
+    MemoryStore,
+    PostgresStore,
+    Reminder,
+    SqliteStore,
+    method,
+    persistent,
+)
 from callboard.host.serialization.declaration import MARK
 from callboard.host.serialization.encoding import encode
 from callboard.host.stores.entries import EntryKeys
@@ -371,3 +381,20 @@ async def test_a_role_that_cannot_find_secrets_needs_a_grant_or_the_option(datab
     assert (await read("list", "T", store))["ids"] == ["a"]
     assert (await read("show", "T", "a", store, "--show-secrets"))["version"] == 1
     assert "no pending message" in await fail("drop-message", "T", "a", "m", store, "--show-secrets")
+
+
+@pytest.mark.parametrize("is_terminal", [False, True])
+async def test_only_a_terminal_gets_shortened_values(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, is_terminal: bool
+) -> None:
+    key, long = ActorKey("default", "Order", "17"), "x" * 1000
+    message = Message("Stock", "tea", "reserve", encode({"note": f"{long}arguments"}), "")
+    await (store := SqliteStore(tmp_path / "state.db")).open()
+    row = number_row(build_row(key, message, "m0", 0), 0, 0)
+    await store.commit(Commit(key, expected_version=0, fence=0, messages=(row,)))
+    await store.save_reminder(Reminder(key, "expire", 0, None, f"{long}bytes".encode(), "token"), fence=0)
+    await store.close()
+    monkeypatch.setattr("callboard.cli.printing._is_terminal", lambda: is_terminal)
+    shown = (await run("actor", "show", "Order", "17", f"--store={store.path}")).stdout
+    assert [f"{long}{end}" in shown for end in ("arguments", "bytes")] == [not is_terminal] * 2
+    assert len(shown) < 2000 or not is_terminal

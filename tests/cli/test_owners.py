@@ -3,6 +3,7 @@
 import json
 import random
 import re
+import sys
 import time
 from collections.abc import Iterator
 from datetime import datetime
@@ -11,7 +12,7 @@ import pytest
 from attrs import evolve
 
 from callboard.cli.owners import parse_time
-from callboard.cli.printing import format_timestamp
+from callboard.cli.printing import format_timestamp, print_columns
 from callboard.core.state import owner_history
 from callboard.core.state.shards import SHARD_TYPE
 from callboard.core.state.slot_records import Cause, OwnerCause
@@ -102,6 +103,7 @@ async def test_owners_lists_who_since_when_and_why(monkeypatch: pytest.MonkeyPat
             (("--at=1h",), 1, f"are not known. {begins}"),
             (("--at=2999-01-01T00:00Z",), 2, "is in the future"),
             (("--at=noon",), 2, "is not a time such as 14:03"),
+            (("--at=1 0m ago",), 2, "is not a time such as 14:03"),
             (("--at=9:",), 2, "is not a time such as 14:03"),
             (("12",), 1, "the shards are numbered from 0 to 11"),
             (("1",) * 10_001, 1, "10001 ids are given; the limit is 10000"),
@@ -142,6 +144,10 @@ def berlin(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     ("text", "expected"),
     [
         ("10m", "2026-03-29T07:50Z"),
+        ("10m ago", "2026-03-29T07:50Z"),
+        ("1 hour 10 minutes ago", "2026-03-29T06:50Z"),
+        ("7:03 UTC", "2026-03-29T07:03Z"),
+        ("2026-03-01 12:00:05 utc", "2026-03-01T12:00:05Z"),
         ("9:03", "2026-03-29T07:03Z"),
         ("14:03", "2026-03-28T13:03Z"),  # yesterday, before the clocks changed
         ("07:03:20Z", "2026-03-29T07:03:20Z"),
@@ -153,6 +159,20 @@ def test_times_are_local_unless_they_have_a_zone(text: str, expected: str) -> No
     assert parse_time(text, datetime.fromisoformat("2026-03-29T08:00Z").astimezone()) == datetime.fromisoformat(
         expected
     )
+
+
+@pytest.mark.parametrize("is_terminal", [True, False])
+def test_long_names_fit_a_terminal_and_stay_whole(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], *, is_terminal: bool
+) -> None:
+    monkeypatch.setenv("COLUMNS", "80")
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: is_terminal)
+    name, former = "inventory-eu-west-1-7d9f8b6c5d-x2k4q", "inventory-eu-west-1-7d9f8b6c5d-m8z7w"
+    row = {"shard": "7", "agent": name, "fence": str(2**62), "since": "2027-01-09T14:03:20Z", "until": ""}
+    print_columns([row | {"why": f"an operator drained {former}"}])
+    lines = capsys.readouterr().out.splitlines()
+    assert {*row.values(), former} - {""} <= {word for line in lines for word in line.split()}
+    assert max(map(len, lines)) <= 80 if is_terminal else len(lines) == 3
 
 
 def test_every_cause_has_a_description() -> None:

@@ -11,7 +11,7 @@ from attrs import evolve
 from callboard.cli.doctor.namespace_rules import check_reported_problems
 from callboard.cli.doctor.reports import DiagnosticReport, HostReport, ReplicaReport
 from callboard.core.state.shards import SHARD_TYPE
-from callboard.core.state.slot_records import HostFault
+from callboard.core.state.slot_records import Cause, HostFault
 from callboard.protos.generated import admin_pb2
 from callboard.server.replica import Replica
 from tests.support.doctor import diagnose
@@ -122,6 +122,18 @@ async def test_doctor_never_dials_a_service() -> None:
     assert "Agent lost of namespace kv vanished" in report
     assert "callboard never dials their ports" in " ".join(report.split())
     assert not ACTOR_WORDS.search(report), report
+
+
+@pytest.mark.parametrize(
+    ("cause", "remedy"), [(Cause.CRASHED, "service died, or broke the contract"), (Cause.SILENT, "the agent runs")]
+)
+@pytest.mark.parametrize("ago_s", [0, 3600])
+async def test_doctor_tells_a_failed_service_from_a_lost_agent(cause: Cause, remedy: str, ago_s: int) -> None:
+    async with run_replica() as replica:
+        await create_shards(replica, 3)
+        await change_agents(replica, "a", "b", ago_s=ago_s)
+        await change_agents(replica, leaving=("b",), cause=cause, ago_s=ago_s)
+        assert remedy in " ".join((await callboard(replica, "doctor")).stdout.split())
 
 
 @pytest.mark.parametrize(("is_agent", "remedy"), [(False, "`Host.report_fault`"), (True, "gave as `unhealthy`")])

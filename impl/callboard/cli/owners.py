@@ -1,5 +1,6 @@
 """`callboard owners`: who owns each shard, slot or key, now or earlier, and why."""
 
+import re
 import time
 from collections.abc import Sequence
 from contextlib import suppress
@@ -23,6 +24,7 @@ from callboard.protos.generated import admin_pb2
 
 CLOCK_SKEW_S = 60
 """How far a time may lie in the future, because it was read from another machine's log."""
+_UNIT_WORD = re.compile(r"(?<![a-z])(?:sec(?:ond)?|min(?:ute)?|h(?:ou)?r)s?(?![a-z])")
 
 
 class PastTime(click.ParamType[int]):
@@ -38,9 +40,11 @@ class PastTime(click.ParamType[int]):
         try:
             moment = parse_time(str(value), now)
         except ValueError, OverflowError, OSError:
-            self.fail(f"{value!r} is not a time such as 14:03, 2027-01-09T14:03:20Z or, for an age, 10m", param, ctx)
+            self.fail(
+                f"{value!r} is not a time such as 14:03, '14:03 UTC', 2027-01-09T14:03:20Z or '10m ago'", param, ctx
+            )
         if moment > now + timedelta(seconds=CLOCK_SKEW_S):
-            self.fail(f"{value} is in the future. A time without a zone is local: add Z for UTC", param, ctx)
+            self.fail(f"{value} is in the future. A time without a zone is local: add UTC or Z", param, ctx)
         return max(1, int(moment.timestamp()))
 
 
@@ -48,10 +52,13 @@ def parse_time(text: str, now: datetime) -> datetime:
     """Return the moment that `text` names. A time of day is its latest occurrence, and one without a zone is local.
 
     Raises:
-        ValueError: The text is neither a duration nor in ISO 8601 form.
+        ValueError: The text is neither an age, such as "10m" or "10 minutes ago", nor in ISO 8601 form, in which
+            " UTC" may replace "Z".
     """
+    age = _UNIT_WORD.sub(lambda unit: unit[0][0], text.strip().removesuffix("ago"))
     with suppress(ValueError):
-        return now - timedelta(milliseconds=parse_duration_ms(text))
+        return now - timedelta(milliseconds=parse_duration_ms(re.sub(r" +(?![0-9.])|(?<=[a-z]) +", "", age)))
+    text = re.sub(r"(?i) *(UTC|GMT|Z)$", "Z", text.strip())
     if text.find(":") not in {1, 2}:
         return datetime.fromisoformat(text).astimezone()
     clock = time_of_day.fromisoformat(text if text.find(":") == 2 else f"0{text}")
@@ -66,7 +73,7 @@ def parse_time(text: str, now: datetime) -> datetime:
     "--at",
     "at_s",
     type=PastTime(),
-    help="List the owners at an earlier time: 14:03, 2027-01-09T14:03:20Z, or an age such as 10m.",
+    help="List the owners at an earlier time: 14:03, '14:03 UTC', 2027-01-09T14:03:20Z, or an age such as '10m ago'.",
 )
 @click.option("--history", is_flag=True, help="Also list the earlier owners, newest first.")
 @namespace_option

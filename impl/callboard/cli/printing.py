@@ -4,6 +4,7 @@ import errno
 import os
 import shutil
 import sys
+import textwrap
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, override
@@ -27,6 +28,8 @@ if TYPE_CHECKING:
     from callboard.protos.generated import admin_pb2
 
 NAMES_SHOWN_MAX = 10
+FACT_LENGTH_MAX = 300
+"""How much of a stored value a terminal shows."""
 
 
 def build_table(rows: Sequence[Mapping[str, str | tuple[str, ...]]]) -> Table:
@@ -51,13 +54,38 @@ def print_rows(console: Console, rows: Sequence[Mapping[str, str]], heading: str
 
 
 def print_columns(rows: Sequence[Mapping[str, str]]) -> None:
-    """Print a table like `build_table`, but without wrapping its cells. rich would need seconds for many rows."""
+    """Print a table, or if it is wider than the terminal, each row as a paragraph.
+
+    Unlike `print_rows`, this does not use rich, which would need seconds for many rows.
+    """
     names = [name for name in rows[0] if any(row[name] for row in rows)]
     lines = [names, *([escape_unprintable(row[name] or "-") for name in names] for row in rows)]
     widths = [max(map(cell_len, column)) for column in zip(*lines, strict=True)]
+    console, width = make_console(), sum(widths) + 2 * len(widths) - 2
+    if width > console.width:
+        echo(*(line for row in rows for line in _wrap_row(row, console.width)))
+        return
     heading, *body = ("  ".join(map(set_cell_size, line, widths, strict=True)).rstrip() for line in lines)
-    rule = "\N{BOX DRAWINGS LIGHT HORIZONTAL}" if make_console().encoding.startswith("utf") else "-"
-    echo(heading, rule * min(sum(widths) + 2 * len(widths) - 2, shutil.get_terminal_size().columns), *body)
+    rule = "\N{BOX DRAWINGS LIGHT HORIZONTAL}" if console.encoding.startswith("utf") else "-"
+    echo(heading, rule * min(width, shutil.get_terminal_size().columns), *body)
+
+
+def _wrap_row(row: Mapping[str, str], width: int) -> list[str]:
+    # A NUL, which no escaped cell contains, keeps each label on the line of its value.
+    cells = "  ".join(f"{name}:\0{escape_unprintable(text)}" for name, text in row.items() if text)
+    lines = textwrap.wrap(cells, width, subsequent_indent="  ", break_long_words=False, break_on_hyphens=False)
+    return [line.replace("\0", " ") for line in lines]
+
+
+def print_stored_facts(title: str, value: str, facts: Mapping[str, str | None]) -> None:
+    """Print those facts that are not empty. A terminal gets the start of a long one, and a pipe or file all of it."""
+    shown = {name: text for name, text in facts.items() if text}
+    if _is_terminal():
+        short = {name: text[:FACT_LENGTH_MAX] + "..." * (len(text) > FACT_LENGTH_MAX) for name, text in shown.items()}
+        make_console().print(build_facts_table(title, value, short))
+    else:  # rich would take minutes to lay out a large value
+        width = max(map(len, (title, *shown)))
+        echo(*(f"{name:{width}} {text}" for name, text in ((title, value), *shown.items())))
 
 
 def build_facts_table(title: str, value: str, facts: Mapping[str, str]) -> Table:
@@ -111,9 +139,12 @@ class _Console(Console):
 
 def make_console() -> Console:
     """Return a console for standard output. It escapes control characters, and does not interpret markup."""
-    # Do not wrap output that goes to a pipe or file. `sys.stdout` is None if it is closed.
-    width = None if sys.stdout and sys.stdout.isatty() else 100_000
+    width = None if _is_terminal() else 100_000  # do not wrap output that goes to a pipe or file
     return _Console(width=width, markup=False, emoji=False, highlight=False)
+
+
+def _is_terminal() -> bool:
+    return sys.stdout is not None and sys.stdout.isatty()  # None if it is closed
 
 
 def format_names(names: Sequence[str]) -> str:

@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 
 from callboard.cli.errors import RejectedError
-from callboard.cli.printing import build_facts_table, format_timestamp, make_console
+from callboard.cli.printing import format_timestamp, print_stored_facts
 from callboard.cli.stored_values import ValueDecoder
 from callboard.cli.terminal import echo, print_json
 from callboard.host.common.idempotency import AnswerKind
@@ -17,8 +17,6 @@ from callboard.host.stores.direct import StoreReader
 from callboard.host.stores.entries import EntryKeys
 from callboard.host.stores.rows.receipts import CALLERS_KEYS, GENERATED_KEYS, decode_receipt
 from callboard.util.text import quote
-
-_SHOWN_MAX = 300
 
 
 def count_receipts(counts: Mapping[EntryKeys, int]) -> dict[str, int]:
@@ -55,8 +53,7 @@ def print_receipts(page: list[dict[str, Any]], last: str | None, output: str) ->
             "result": None if each["error"] else json.dumps(each["result"], ensure_ascii=False),
             "error": each["error"],
         }
-        shown = {name: text[:_SHOWN_MAX] + "..." * (len(text) > _SHOWN_MAX) for name, text in facts.items() if text}
-        make_console().print(build_facts_table("key", each["key"], shown))
+        print_stored_facts("key", each["key"], facts)
         echo()
     if last is not None:
         echo(f"For the next page, pass --after {quote(last)}", err=True)
