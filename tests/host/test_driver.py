@@ -15,6 +15,7 @@ from callboard.core.hosts.host_events import MessageToLeader, SendRenewal, StopA
 from callboard.core.hosts.leader import STORE_TAKEOVERS_MAX
 from callboard.core.hosts.leader_events import SendWelcome
 from callboard.core.hosts.messages import NO_INCARNATION, RECORD_BYTES_MAX, Hello, Welcome
+from callboard.core.state.feature_levels import HOSTS_LEVEL
 from callboard.core.state.slot_records import HandoffSettings, HostRecord
 from callboard.core.state.versions import Policy
 from callboard.host import (
@@ -128,6 +129,10 @@ async def test_renewals_stay_ordered_during_slow_deactivation(monkeypatch: pytes
 # -- scripted replicas -----------------------------------------------------------------------------------------------
 
 
+def encode_welcome(welcome: Welcome) -> host_pb2.ServerMessage:
+    return convert.encode_server_message(SendWelcome(1, welcome), "r1", feature_level=HOSTS_LEVEL)
+
+
 @asynccontextmanager
 async def open_scripted_host(
     replies: Callable[[host_pb2.HostMessage], list[host_pb2.ServerMessage]], store: MemoryStore
@@ -157,7 +162,7 @@ async def test_host_with_single_silent_replica_reconnects_with_doubled_timeout()
         hellos.append(message.hello.connection)
         if 3 in hellos:
             dialled_thrice.set()
-        welcome = convert.encode_server_message(SendWelcome(1, Welcome(7, 1, Policy.EXCLUSIVE, 4, TIMES)), "r1")
+        welcome = encode_welcome(Welcome(7, 1, Policy.EXCLUSIVE, 4, TIMES))
         return [welcome] if len(hellos) == 1 else []
 
     async with open_scripted_host(welcomes_once, MemoryStore()) as host, asyncio.timeout(60), host:
@@ -185,7 +190,7 @@ async def test_shutdown_during_rejoin_does_not_use_store() -> None:
         if message.HasField("hello"):
             hellos.append(message.hello.incarnation)
             welcome = Welcome(7, 1, Policy.EXCLUSIVE, 4, TIMES, former)
-            replies.append(convert.encode_server_message(SendWelcome(1, welcome), "r1"))
+            replies.append(encode_welcome(welcome))
         if message.HasField("deregistration"):
             deregistrations.add(message.deregistration.incarnation)
         if message.HasField("deregistration") or not asked.is_set():
@@ -227,9 +232,7 @@ async def test_host_never_writes_invalid_ownership_record(
         hellos.append(message.hello.incarnation)
         if len(hellos) == 10:
             has_retried.set()
-        return [
-            convert.encode_server_message(SendWelcome(1, Welcome(7, 1, Policy.EXCLUSIVE, 4, TIMES, ownership)), "r1")
-        ]
+        return [encode_welcome(Welcome(7, 1, Policy.EXCLUSIVE, 4, TIMES, ownership))]
 
     store = MemoryStore()
     async with open_scripted_host(impostor, store) as host:
@@ -247,7 +250,7 @@ async def test_internal_error_is_not_attributed_to_replica(monkeypatch: pytest.M
         raise ValueError("its own")
 
     monkeypatch.setattr("callboard.host.stores.ownership.StoreClaim.take", faulty)
-    welcome = convert.encode_server_message(SendWelcome(1, Welcome(7, 1, Policy.EXCLUSIVE, 4, TIMES)), "r1")
+    welcome = encode_welcome(Welcome(7, 1, Policy.EXCLUSIVE, 4, TIMES))
     async with open_scripted_host(lambda _hello: [welcome], MemoryStore()) as host, asyncio.timeout(60):
         with pytest.raises(HostRefusedError, match=r"internal error in callboard: ValueError\('its own'\)"):
             await host.start()

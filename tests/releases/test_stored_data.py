@@ -5,14 +5,17 @@ import re
 import shutil
 import tarfile
 from base64 import b64decode
+from contextlib import suppress
 from pathlib import Path
 
 import asyncpg
 import msgspec
 import pytest
 
+from callboard.core.state.feature_levels import HOSTS_LEVEL
 from callboard.host import Actor, CallSettings, Host, HostRefusedError, HostSettings, method, persistent
 from callboard.protos.generated import admin_pb2
+from callboard.transport import StatusError
 from harness.cluster.etcd import EtcdCluster
 from harness.cluster.processes import Cluster, ServerProcess, run_command, wait_until
 from tests.releases.freeze import CORDONED, DIRECTORY
@@ -101,7 +104,26 @@ async def check_courier(replica: ServerProcess, place: str) -> None:
         await store.close()
 
 
+async def follow_remedy_for_release_1(replica: ServerProcess, place: str) -> None:
+    """A host refuses the feature level of 1.x, and the option that its error names is enough."""
+    with pytest.raises(HostRefusedError, match="the cluster is at level 1") as refusal:
+        await Host(cluster=replica.address, actors=[Blob], store=open_store(place)).start()
+    (flags,) = re.findall(r"`callboard serve (.*?)`", str(refusal.value))
+    await replica.stop()
+    replica.command = [*replica.command, *flags.split()]
+    replica.start()
+
+    async def is_raised() -> bool:
+        with suppress(StatusError):
+            return (await replica.status()).feature_level == HOSTS_LEVEL
+        return False
+
+    await wait_until(is_raised, what="the level rises")
+
+
 async def check_actors(replica: ServerProcess, place: str, version: str) -> None:
+    if version.startswith("1."):
+        await follow_remedy_for_release_1(replica, place)
     if not version.startswith(("1.", "2.")):
         await check_courier(replica, place)
     actors = [Profile, Blob, Inbox, Order]
@@ -136,6 +158,7 @@ async def test_backup(data: Path) -> None:
         restored = await run_command("restore", str(data / "backup"), f"--address={replica.address}")
         assert restored.returncode == 0, restored.stderr
         await check_marks(replica)
+        assert (await replica.status()).feature_level >= HOSTS_LEVEL
 
 
 async def test_etcd_keys_and_postgres_dump(version: str, data: Path, database_server) -> None:

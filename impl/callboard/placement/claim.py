@@ -39,7 +39,7 @@ class Claim:
     def start_polling(self) -> None:
         """Check the store's owner regularly, until `stop`."""
 
-    def add_to_load(self, load: host_pb2.Load, feature_level: int) -> None:
+    def add_to_load(self, load: host_pb2.Load) -> None:
         """Describe the store in a renewal's load report."""
 
     async def prepare_to_leave(self) -> None:

@@ -44,6 +44,7 @@ from callboard.core.hosts.host_events import (
 )
 from callboard.core.hosts.messages import NO_INCARNATION, RECORD_BYTES_MAX, Hello, Tick, split_renewal
 from callboard.core.hosts.replicas import ReplicaAddresses
+from callboard.core.state.feature_levels import HOSTS_LEVEL, explain_low_level
 from callboard.core.state.slot_records import HostRecord
 from callboard.core.state.tracing import TraceSink
 from callboard.core.state.versions import Policy
@@ -128,8 +129,8 @@ class HostRunner:
         """Whether the last welcome came from `callboard dev`."""
         self.leader_offset_ms: int | None = None
         """The Unix time in the last welcome, minus this host's monotonic time. None if the welcome had none."""
-        self.feature_level = 0
-        """The highest feature level that a welcome has announced."""
+        self._level_problem = ""
+        """Why this host cannot stay in the cluster that first welcomed it, if it cannot."""
         self.store = Claim() if create_claim is None else create_claim(self.connection, self.handle)
         self._events = deque[ConnectionEvent]()
         """The event being handled, followed by those that arrived meanwhile."""
@@ -172,10 +173,18 @@ class HostRunner:
     # -- life cycle --------------------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Connect and join. Raises HostRefusedError if rejected, or if another process takes the name meanwhile."""
+        """Connect and join.
+
+        Raises:
+            HostRefusedError: The cluster has rejected this host, its feature level is too low, or another process has
+                taken the name meanwhile.
+        """
         self._prefetch()
         self.handle(Tick())
         await self._wait_until(lambda: self._has_joined or self._is_over())
+        if self._level_problem:
+            await self.leave(DEREGISTER_TIMEOUT_MS)
+            raise HostRefusedError(self._level_problem)
         if not self._has_joined and self.connection.over is not None:
             await self.stop()
             raise HostRefusedError(self.connection.over.reason)
@@ -352,7 +361,7 @@ class HostRunner:
 
     def _build_load(self) -> host_pb2.Load:
         load = self._load()
-        self.store.add_to_load(load, self.feature_level)
+        self.store.add_to_load(load)
         if (size := load.ByteSize()) > RECORD_BYTES_MAX:  # the replica would close the stream
             raise ValueError(f"the load report has {size} bytes; the limit is {RECORD_BYTES_MAX}")
         return load
@@ -398,10 +407,9 @@ class HostRunner:
                     self.for_development = message.welcome.for_development
                     leader_ms = message.welcome.wall_ms
                     self.leader_offset_ms = leader_ms - self._system.clock.now_ms() if leader_ms else None
-                    self.feature_level = max(self.feature_level, message.welcome.feature_level)
                     self._warn_of_older_leader(event.welcome.epoch)
-                    event = await self.store.take(event)
-                if event is not None:
+                    self._take_welcome(await self.store.take(event), message.welcome.feature_level)
+                elif event is not None:
                     self.handle(event)
                 elif message.redirect:
                     self.handle(Redirected(dial.connection, message.redirect))
@@ -416,6 +424,14 @@ class HostRunner:
             call.close()
             await asyncio.gather(writing, return_exceptions=True)
             await channel.close()
+
+    def _take_welcome(self, event: ConnectionEvent, feature_level: int) -> None:
+        """Join, and if hosts of 1.x may still run, leave again before any turn can store what they cannot load."""
+        is_too_low = not self._has_joined and feature_level < HOSTS_LEVEL
+        self.handle(event)
+        if is_too_low:
+            self._level_problem = explain_low_level("hosts of this release", HOSTS_LEVEL, feature_level)
+            self.handle(LeaveRequested(self._level_problem))
 
     def _check_cluster(self, dial: Dial, message: host_pb2.ServerMessage) -> str | None:
         """Return a reason to close the stream if the message comes from a different cluster."""

@@ -237,11 +237,6 @@ class Membership:
         assert self._runner is not None, "the host has started"
         return self._runner.connection.host
 
-    @property
-    def feature_level(self) -> int:
-        """The cluster's feature level, or 0 until the host has joined."""
-        return 0 if self._runner is None else self._runner.feature_level
-
     def handle(self, event: ConnectionEvent) -> None:
         """Report an event to the state machine."""
         self.runner.handle(event)

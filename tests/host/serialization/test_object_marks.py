@@ -7,7 +7,6 @@ from functools import cached_property
 from typing import Any, NamedTuple
 from uuid import UUID, uuid4
 
-import msgspec
 import pytest
 from pydantic import BaseModel, RootModel, create_model, model_validator
 
@@ -16,7 +15,6 @@ from callboard.host.actor.state import Persistent
 from callboard.host.serialization import object_marks as marks
 from callboard.host.serialization.declaration import MARK, drop_marks
 from callboard.host.serialization.encoding import encode
-from callboard.placement.membership import Membership
 from callboard.testing import ActorTestCluster
 from tests.support.releases import declare, deploy, fill, read_after_move
 
@@ -127,9 +125,7 @@ async def test_reading_a_loaded_state_stores_nothing():
         assert await cluster.store.load(key, 0) == before
 
 
-@pytest.mark.parametrize("level", [1, 2])
-async def test_rollbacks_and_readers_keep_links(level, monkeypatch):
-    monkeypatch.setattr(Membership, "feature_level", level)
+async def test_rollbacks_and_readers_keep_links():
     async with ActorTestCluster([Table]) as cluster:
         table = cluster.client.actor(Table, "a")
         await table.start()
@@ -147,23 +143,6 @@ async def test_resetting_a_model_after_delete_is_no_change():
     box = declare(Message, lambda _: Message(text="a"), body={"close": method(close)})
     await deploy(store := await fill(box), box, call="close")
     assert (await store.load(ActorKey("default", "Box", "a"), 0)).value is None
-
-
-async def test_below_the_feature_level_values_are_stored_without_notes_and_the_host_says_so(monkeypatch, caplog):
-    key = ActorKey("default", "Table", "a")
-    monkeypatch.setattr(Membership, "feature_level", 1)
-    async with ActorTestCluster([Table]) as cluster:
-        table = cluster.client.actor(Table, "a")
-        for _ in range(2):
-            await table.start()
-        assert (await cluster.store.load(key, 0)).value == MARK + encode((1, start_game()))
-        assert await table.read_entries() == (False, {"text", "status"})
-        assert caplog.text.count("--feature-level 2") == 2
-        assert "one='$.current' other='$.players[1]'" in caplog.text
-        assert "status" in caplog.text
-        monkeypatch.undo()
-        await table.start()
-        assert await table.read_entries() == (True, {"text"})
 
 
 @dataclass(frozen=True)
@@ -201,8 +180,6 @@ def test_types_that_cannot_share_are_not_searched(kind):
 def test_notes_only_add_to_the_value():
     stored = Persistent(Game, 1, None).encode(start_game())
     assert drop_marks(stored) == MARK + encode((1, start_game()))
-    with pytest.raises(msgspec.ValidationError, match="length 2"):  # as releases before 2.0 read it
-        msgspec.msgpack.decode(stored[1:], type=tuple[int, msgspec.Raw])
 
 
 def test_stored_form_is_stable():

@@ -18,6 +18,8 @@ from callboard.core.state import feature_levels
 from callboard.core.state.commands import RaiseFeatureLevel
 from callboard.core.state.records import ReplicatedState
 from callboard.core.state.snapshot import encode_state
+from callboard.host import HostRefusedError, MemoryStore
+from callboard.placement.driver import HostRunner
 from callboard.protos.generated import admin_pb2
 from callboard.server.leader import upgrade
 from callboard.server.replica import Replica
@@ -25,7 +27,7 @@ from callboard.testing import ActorTestCluster
 from harness.cluster.certificates import CertificateAuthority
 from harness.cluster.etcd import EtcdCluster
 from tests.support.cart import Cart
-from tests.support.replicas import callboard, memory_settings, run_replica, run_replica_group, until
+from tests.support.replicas import callboard, make_host, memory_settings, run_replica, run_replica_group, until
 
 PRESENT = feature_levels.KNOWN_FEATURE_LEVEL
 
@@ -103,9 +105,22 @@ async def test_a_feature_level_report_expires(monkeypatch: pytest.MonkeyPatch) -
         assert leader.upgrade.find_pending() == (PRESENT + 1, names)
 
 
-async def test_hosts_of_a_new_cluster_start_with_the_newest_level() -> None:
-    async with ActorTestCluster([Cart], hosts=1, replicas=3) as cluster:
-        assert cluster.hosts["host-1"]._membership.feature_level == PRESENT
+@pytest.fixture
+def levels(monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    """The feature level of each welcome that a host has received."""
+    found, take = list[int](), HostRunner._take_welcome
+
+    def record(runner: HostRunner, event: Any, level: int) -> None:
+        found.append(level)
+        take(runner, event, level)
+
+    monkeypatch.setattr(HostRunner, "_take_welcome", record)
+    return found
+
+
+async def test_hosts_of_a_new_cluster_start_with_the_newest_level(levels: list[int]) -> None:
+    async with ActorTestCluster([Cart], hosts=1, replicas=3):
+        assert set(levels) == {PRESENT}
 
 
 @pytest.mark.parametrize("replicas", [1, 3])
@@ -138,12 +153,22 @@ async def test_operator_who_uses_a_cluster_first_gives_it_its_level(
         assert replica.state.feature_level == (wanted or PRESENT)
 
 
-async def test_connected_hosts_learn_of_a_raised_level(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_connected_hosts_learn_of_a_raised_level(levels: list[int], monkeypatch: pytest.MonkeyPatch) -> None:
     async with ActorTestCluster([Cart], hosts=1) as cluster:
         await cluster.advance(5000)
         membership, epoch = cluster.hosts["host-1"]._membership, cluster.replicas["replica-1"].leader_epoch
         streams_ended = membership.runner.connection.streams_ended
         monkeypatch.setattr(feature_levels, "KNOWN_FEATURE_LEVEL", PRESENT + 1)
         await cluster.run(epoch.proposer.propose(RaiseFeatureLevel(epoch.number, PRESENT + 1)))
-        await cluster.until(lambda: membership.feature_level == PRESENT + 1)
+        await cluster.until(lambda: PRESENT + 1 in levels)
         assert membership.runner.connection.streams_ended == streams_ended
+
+
+@pytest.mark.parametrize("policy", ["exclusive", "eventual"])
+async def test_a_host_leaves_a_cluster_that_may_have_hosts_of_release_1(policy: str) -> None:
+    async with run_replica(evolve(memory_settings(), feature_level=1)) as replica:
+        await callboard(replica, "namespace", "create", "shop", f"--policy={policy}")
+        host = make_host(replica, "a", Cart, namespace="shop", policy=policy, store=MemoryStore())
+        with pytest.raises(HostRefusedError, match=r"at level 1.*serve --feature-level 2.*through 3\.0\.0"):
+            await host.start()
+        assert not replica.state.host_namespaces["shop"].members, "its slots must not wait for a timeout"

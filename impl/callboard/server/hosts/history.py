@@ -49,7 +49,7 @@ def log_and_count(name: str, before: HostNamespace, after: HostNamespace, metric
         departures = after.history[host].departures if host in after.history else ()
         cause = next((each.cause for each in departures if each.incarnation == number), Cause.REMOVED)
         metrics.removals.labels(name, cause.value).inc()
-        facts = {"namespace": name, "host": host, "incarnation": number, "reason": REASONS[cause]}
+        facts = {"namespace": name, "host": host, "incarnation": number, "reason": _explain(cause, after)}
         if cause in LOSSES and host not in after.members:
             command = format_command("callboard remove", host, namespace=name)
             facts |= _locate(earlier[number].host) | {
@@ -61,6 +61,11 @@ def log_and_count(name: str, before: HostNamespace, after: HostNamespace, metric
         metrics.joins.labels(name).inc()
         record = present[number].host
         log.info("a host joined", namespace=name, host=record.name, incarnation=number, **_locate(record))
+
+
+def _explain(cause: Cause, namespace: HostNamespace) -> str:
+    # An agent reports its service's end, whereas a supervisor reports that of a host.
+    return "its service died or stopped polling" if cause is Cause.CRASHED and namespace.shards else REASONS[cause]
 
 
 def _locate(host: HostRecord) -> dict[str, object]:
@@ -84,7 +89,7 @@ def list_departures(name: str, namespace: HostNamespace, now_s: int) -> Iterator
                 ago_s=max(0, now_s - each.at_s),
                 incarnation=each.incarnation,
                 cause=each.cause.value,
-                reason=REASONS[each.cause],
+                reason=_explain(each.cause, namespace),
                 is_loss=each.cause in LOSSES,
             )
             for each in list_recent_departures(known, now_s)
