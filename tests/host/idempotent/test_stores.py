@@ -159,9 +159,9 @@ async def test_forget_unused_removes_more_than_one_transaction_may(store: StateS
 async def test_forget_unused_spares_a_key_that_was_used_again_meanwhile(store: SqliteStore) -> None:
     old, new = make_rows("k", -120), make_rows("k", 60)
     await write(store, KEY, 0, old, value=b"state")
-    expired = sqlite_receipts.list_expired("shop", ("", "", "Cart", "alice"), 0, None, store._connection)
+    expired = sqlite_receipts.list_expired("shop", ("", "", "Cart", "alice"), 0, None, store._database._connection)
     await write(store, KEY, 1, dict.fromkeys(old) | new)
-    assert (len(expired), sqlite_receipts.remove_receipts(expired, store._connection)) == (1, 0)
+    assert (len(expired), sqlite_receipts.remove_receipts(expired, store._database._connection)) == (1, 0)
     assert await store.read_entries(KEY, 2, EVERYTHING) == new
 
 

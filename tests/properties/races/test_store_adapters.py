@@ -90,8 +90,8 @@ class SqliteAdapter(StoreAdapter):
         self.other.rollback()
 
     def disconnect(self) -> None:
-        assert self.sqlite._connection is not None
-        self.sqlite._connection.interrupt()
+        assert self.sqlite._database._connection is not None
+        self.sqlite._database._connection.interrupt()
 
 
 class PostgresAdapter(StoreAdapter, TcpAdapter):

@@ -369,7 +369,9 @@ async def test_costs_do_not_grow_with_the_waiting_messages(tmp_path: Path) -> No
             sender = cluster.client.actor(Sender, "s")
             for _ in range(thousands):
                 await sender.post([(0, DAY)] * 1_000)
-            await store._run(lambda: cast("Any", store._connection).set_progress_handler(lambda: steps.append(0), 1))
+            await store._database._run(
+                lambda: cast("Any", store._database._connection).set_progress_handler(lambda: steps.append(0), 1)
+            )
             for then in ("", "delete", ""):  # the last call activates the actor
                 await sender.post([(0, SECOND)], then=then)
                 await cluster.advance(2 * SECOND)

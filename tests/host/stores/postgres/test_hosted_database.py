@@ -23,6 +23,7 @@ from callboard.host import (
     StoreOwnership,
     StoreUnavailableError,
 )
+from callboard.host.stores.postgres import migration
 from callboard.host.stores.postgres import schema as postgres_schema
 from harness.cluster.postgres import PgBouncer, PostgresServer
 from harness.cluster.processes import wait_until
@@ -129,7 +130,7 @@ async def test_new_store_needs_an_encoding_that_holds_every_id(server: PostgresS
         server.run_sql(str(raised.value).partition("use one from: ")[2])
         await write_in_every_way(server.dsn("name"))
         admin = await asyncpg.connect(dsn)
-        await admin.execute(postgres_schema.build_migration("created by 1.x"))
+        await admin.execute(migration.build_migration("created by 1.x"))
         await admin.execute("COMMENT ON TABLE callboard_store IS 'revision 5'")
         await admin.close()
     async with open_store(dsn) as store:

@@ -5,7 +5,7 @@ from contextlib import AsyncExitStack, closing
 from pathlib import Path
 
 from callboard.host import ActorKey, Commit, SqliteStore
-from callboard.host.stores.sqlite.store import LOG_BYTES_MAX
+from callboard.host.stores.sqlite.database import LOG_BYTES_MAX
 
 VALUE_BYTES = 400_000
 
@@ -26,7 +26,7 @@ async def test_two_hosts_change_the_database_only_under_the_write_lock_and_bound
         for store in stores:
             await store.open()
             stack.push_async_callback(store.close)
-            store._checkpointer.set_trace_callback(try_to_write)
+            store._database._checkpointer.set_trace_callback(try_to_write)
         rival = stack.enter_context(closing(sqlite3.connect(path, timeout=0, check_same_thread=False)))
         for number in range(30):
             size, checkpoints = path.stat().st_size, len(was_locked)

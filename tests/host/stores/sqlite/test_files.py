@@ -78,7 +78,7 @@ async def test_sqlite_open_waits_for_concurrent_creation(tmp_path: Path, monkeyp
         other.execute("BEGIN IMMEDIATE")
         with pytest.raises(StoreNotYetError, match=f"store {path}: database is locked"):
             await SqliteStore(path, timeout_ms=20).open()
-        monkeypatch.setattr(sqlite, "sleep", lambda _: other.rollback())
+        monkeypatch.setattr("callboard.host.stores.sqlite.database.sleep", lambda _: other.rollback())
         await (store := SqliteStore(path, timeout_ms=60_000)).open()
         await store.close()
 

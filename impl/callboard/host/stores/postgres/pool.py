@@ -12,7 +12,7 @@ from urllib.parse import urlencode
 
 from callboard.host.common.errors import StoreUnavailableError
 from callboard.host.stores.postgres.passwords import explain_password_error
-from callboard.host.stores.postgres.schema import IF_WRITABLE
+from callboard.host.stores.postgres.status import IF_WRITABLE
 from callboard.host.stores.postgres.url import DatabaseUrl, Server
 from callboard.transport.dialer import connect
 from callboard.util.log_throttle import LogThrottle

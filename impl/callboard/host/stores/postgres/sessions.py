@@ -14,7 +14,7 @@ from typing import Any
 from callboard.host.common.errors import StoreNotYetError, StoreUnavailableError
 from callboard.host.stores.base import WAITING_MAX
 from callboard.host.stores.batching import RolledBackError
-from callboard.host.stores.postgres import schema
+from callboard.host.stores.postgres import schema, status
 from callboard.host.stores.postgres.pool import UNREPLICATED, Connector, PostgresPool, list_outage_errors
 from callboard.host.stores.postgres.url import DatabaseUrl
 from callboard.util.permits import Permits
@@ -64,7 +64,7 @@ class Session:
     async def configure(self, settings: dict[str, str]) -> None:
         """Apply settings to a transaction behind a pooler, and ask whether its server accepts writes."""
         statements = [f"SET LOCAL {name} = {value}" for name, value in settings.items()]
-        self._is_read_only = await self.execute("; ".join([*statements, schema.IF_WRITABLE])) != "SELECT 1"
+        self._is_read_only = await self.execute("; ".join([*statements, status.IF_WRITABLE])) != "SELECT 1"
 
     def is_read_only(self) -> bool:
         """Whether the server has reported that it accepts no writes, as PostgreSQL 14 and later do with any reply."""

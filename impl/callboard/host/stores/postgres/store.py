@@ -42,7 +42,7 @@ from callboard.host.stores.classes import SEARCH_RECEIPTS, build_search_argument
 from callboard.host.stores.entries import EntryRange
 from callboard.host.stores.fencing import build_fence_arguments, find_fence_error, make_missing_token_error, render_sql
 from callboard.host.stores.identity import StoreIdentity
-from callboard.host.stores.postgres import schema
+from callboard.host.stores.postgres import migration, schema, status
 from callboard.host.stores.postgres.batches import (
     UPDATED,
     Request,
@@ -212,9 +212,9 @@ class PostgresStore(StateStore):
             version, encoding, exists, is_outdated = await connection.fetchrow(
                 "SELECT current_setting('server_version_num')::int / 10000, current_setting('server_encoding'), "
                 "to_regclass('callboard_store') IS NOT NULL, "
-                f"{schema.IS_OUTDATED} OR {schema.STORED_REVISION} < {schema.REVISION}"
+                f"{migration.IS_OUTDATED} OR {migration.STORED_REVISION} < {schema.REVISION}"
             )
-            if grants := await connection.fetchval(schema.MISSING_GRANTS if exists else schema.MISSING_USAGE):
+            if grants := await connection.fetchval(migration.MISSING_GRANTS if exists else migration.MISSING_USAGE):
                 raise StoreUnavailableError(
                     f"store {self.name}: permission denied. As the store's owner, run: {grants}"
                 )
@@ -247,7 +247,7 @@ class PostgresStore(StateStore):
     async def _report_setup(self) -> None:
         async with self._sessions.borrow() as connection:
             roles, uses_start_time, self._skips_fsync = await connection.fetchrow(
-                f"SELECT ({schema.OTHER_ROLES}), {schema.USES_START_TIME}, {schema.SKIPS_FSYNC}"
+                f"SELECT ({migration.OTHER_ROLES}), {schema.USES_START_TIME}, {status.SKIPS_FSYNC}"
             )
         if roles:
             text = "other database roles have access to actor state; if that is not intended, revoke their privileges"
@@ -259,9 +259,9 @@ class PostgresStore(StateStore):
         import asyncpg
 
         async with self._sessions.borrow() as connection:
-            revoked = await connection.fetchval(schema.DEFAULT_GRANTEES)
+            revoked = await connection.fetchval(migration.DEFAULT_GRANTEES)
             try:
-                await connection.execute(schema.build_migration(generate_store_id("postgres")))
+                await connection.execute(migration.build_migration(generate_store_id("postgres")))
             except asyncpg.InsufficientPrivilegeError as error:
                 raise StoreUnavailableError(
                     f"store {self.name} needs schema revision {schema.REVISION} for this server, which this role "
@@ -282,8 +282,8 @@ class PostgresStore(StateStore):
             StoreUnavailableError: The store cannot be read.
         """
         async with self._sessions.borrow() as connection:
-            store_id, has_location, self._skips_fsync = await connection.fetchrow(schema.IDENTITY)
-            return StoreIdentity(store_id, await connection.fetchval(schema.LOCATION) if has_location else "")
+            store_id, has_location, self._skips_fsync = await connection.fetchrow(status.IDENTITY)
+            return StoreIdentity(store_id, await connection.fetchval(status.LOCATION) if has_location else "")
 
     async def ping(self, _namespace: str, /) -> None:
         """Make one round trip to the server, on a temporary connection if the whole pool is in use.
@@ -334,12 +334,12 @@ class PostgresStore(StateStore):
     async def read_progress(self, namespace: str) -> int | None:
         """Return the namespace's progress counter, or None if a failover since its claim may have lowered it."""
         async with self._sessions.borrow() as connection:
-            return cast("int | None", await connection.fetchval(schema.READ_PROGRESS, namespace))
+            return cast("int | None", await connection.fetchval(status.READ_PROGRESS, namespace))
 
     async def advance_progress(self, namespace: str, seen: int) -> None:
         """Add 1 to the namespace's progress counter, unless it has changed since it was `seen`."""
         async with self._sessions.borrow() as connection:
-            await connection.execute(schema.ADVANCE_PROGRESS, namespace, seen)
+            await connection.execute(status.ADVANCE_PROGRESS, namespace, seen)
 
     # -- classes -----------------------------------------------------------------------------------------
 

@@ -2,29 +2,20 @@
 
 Hosts share the file, so that state can follow an actor. A process that freezes inside a transaction blocks all other
 writers, but hosts on one machine already share its failures.
-
-A host keeps the file open while it runs actors, so the first process to open it resets the recorded leases, and a
-takeover need not wait. PostgreSQL cannot do that: a partitioned host has no connection, but still runs.
 """
 
-import asyncio
 import sqlite3
-from collections.abc import Awaitable, Callable, Iterable
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, suppress
+from contextlib import closing
 from functools import partial
 from pathlib import Path
-from time import monotonic, sleep
 from typing import LiteralString, override
 
 from callboard.core.state.slot_records import StoreOwnership
-from callboard.host.common.errors import StoreError, StoreNotYetError, StoreUnavailableError
 from callboard.host.stores.base import (
     MESSAGE_PREFIX,
     PAGE_MAX,
     REMINDERS_PER_ACTOR_MAX,
     UNUSED_KEPT_MS,
-    WAITING_MAX,
     ActorKey,
     ActorQuery,
     Commit,
@@ -34,7 +25,6 @@ from callboard.host.stores.base import (
     StateStore,
     Stored,
 )
-from callboard.host.stores.batching import Batcher, RolledBackError
 from callboard.host.stores.checks import (
     check_commit,
     check_key,
@@ -54,27 +44,14 @@ from callboard.host.stores.fencing import build_fence_arguments, find_fence_erro
 from callboard.host.stores.identity import StoreIdentity
 from callboard.host.stores.rows.messages import count_first_attempt
 from callboard.host.stores.scan import EntryQuery, EntryRow, StateRow
-from callboard.host.stores.sqlite.files import OpenFiles, check_unmounted, create_private, find_access_problem
+from callboard.host.stores.sqlite.database import SqliteDatabase
 from callboard.host.stores.sqlite.receipts import list_expired, remove_receipts
 from callboard.host.stores.sqlite.scans import read_entry_page, read_state_page
-from callboard.host.stores.sqlite.schema import (
-    FENCED_NAMESPACES,
-    FORMAT,
-    IS_RECEIPT,
-    NOW_MS,
-    migrate,
-    read_format,
-    rewrite_unparsable_trigger,
-)
-from callboard.util.permits import Permits
+from callboard.host.stores.sqlite.schema import FENCED_NAMESPACES, IS_RECEIPT, NOW_MS
 from callboard.util.validation import SettingError
 
-VERSION_MIN = (3, 34)
-"""The SQLite of RHEL 9. It lacks RETURNING, and its ON CONFLICT DO UPDATE needs a target."""
 WAL_RESET_FIXES = ((3, 44, 6), (3, 50, 7), (3, 51, 3))
 """The first versions without the race in https://sqlite.org/wal.html#walresetbug."""
-LOG_BYTES_MAX = 3 * 1024 * 1024
-"""A larger log gets a checkpoint. The application's own connections would make theirs at 4 MB, without a lock."""
 _READ_ACTOR = """
 SELECT value, version, a.fence, f.fence FROM (SELECT ? AS namespace, ? AS type, ? AS id)
     LEFT JOIN callboard_actor a USING (namespace, type, id) LEFT JOIN callboard_floor f USING (namespace)"""
@@ -113,13 +90,7 @@ class SqliteStore(StateStore):
             raise SettingError("path is ':memory:', but SqliteStore needs a file: use MemoryStore() instead")
         self.rejected = 0
         """The number of operations rejected for a stale fencing token."""
-        self._timeout_ms = timeout_ms
-        self._thread = _create_thread()
-        self._waiting = Permits("store accesses", WAITING_MAX)
-        self._batcher = Batcher(str(path), self._execute_batch, connections=1, timeout_ms=timeout_ms)
-        self._connection: sqlite3.Connection | None = None
-        self._checkpointer: sqlite3.Connection | None = None
-        self._files: OpenFiles | None = None
+        self._database = SqliteDatabase(self.path, timeout_ms)
 
     @staticmethod
     def fence_check(actor: FencedActor) -> LiteralString:
@@ -135,70 +106,7 @@ class SqliteStore(StateStore):
 
     @override
     async def open(self) -> str:
-        return await self._run(self._open)
-
-    def _open(self) -> str:
-        if self._connection is not None:
-            return self._prepare_schema(self._connection)
-        if sqlite3.sqlite_version_info < VERSION_MIN:
-            text = f"this Python has SQLite {sqlite3.sqlite_version}; callboard needs 3.34 or newer"
-            raise StoreUnavailableError(f"store {self.path}: {text}. Use another Python, or PostgresStore")
-        check_unmounted(self.path)
-        create_private(self.path)
-        if sqlite3.sqlite_version_info < (3, 35):
-            with closing(sqlite3.connect(self.path, timeout=self._timeout_ms / 1000, isolation_level=None)) as first:
-                rewrite_unparsable_trigger(first)
-        self._end_leases_if_unused()
-        with ExitStack() as opened:
-            try:
-                connection = self._connect(opened)
-                store_id = self._prepare_schema(connection)
-                checkpointer = self._connect(opened)
-                self._files = OpenFiles(self.path)
-            except sqlite3.Error as error:
-                if getattr(error, "sqlite_errorcode", None) == sqlite3.SQLITE_BUSY:  # another host may be migrating it
-                    raise StoreNotYetError(f"store {self.path}: {error}") from None
-                if problem := find_access_problem(self.path, writes=True):
-                    raise StoreUnavailableError(f"store {self.path}: {problem}") from None
-                raise
-            opened.pop_all()
-        self._connection, self._checkpointer = connection, checkpointer
-        return store_id
-
-    def _connect(self, opened: ExitStack) -> sqlite3.Connection:
-        connection = sqlite3.connect(
-            self.path, timeout=self._timeout_ms / 1000, isolation_level=None, check_same_thread=False
-        )
-        opened.callback(connection.close)
-        connection.execute("PRAGMA synchronous = FULL")
-        connection.execute("PRAGMA fullfsync = ON")  # only affects macOS; see `portability.sync`
-        connection.execute("PRAGMA wal_autocheckpoint = 0")  # see `_checkpoint_if_due`
-        connection.execute(f"PRAGMA journal_size_limit = {LOG_BYTES_MAX}")
-        return connection
-
-    def _checkpoint_if_due(self, connection: sqlite3.Connection) -> None:
-        """Copy a full log into the database, so that the next write restarts the log.
-
-        SQLite's automatic checkpoints run beside other connections' commits, which the WAL-reset bug needs. This one
-        excludes them with the write lock. The connection that holds that lock cannot make a checkpoint itself.
-        """
-        assert self._files is not None, "a connection is open"
-        if self._files.log_bytes > LOG_BYTES_MAX and self._checkpointer is not None:
-            with connection:
-                connection.execute("BEGIN IMMEDIATE")
-                self._checkpointer.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchall()
-
-    def _end_leases_if_unused(self) -> None:
-        """Clear the recorded leases if no other process has the file open.
-
-        No host can be running actors in that case, so a cluster that takes over need not wait. Joining hosts record
-        their lease again. SQLite denies the exclusive lock while any other connection is open, even in a frozen
-        process.
-        """
-        with suppress(sqlite3.Error), closing(sqlite3.connect(self.path, timeout=0)) as alone, alone:
-            alone.execute("PRAGMA locking_mode = EXCLUSIVE")
-            if read_format(alone) == FORMAT:
-                alone.execute("UPDATE callboard_floor SET lease_ms = 0 WHERE lease_ms <> 0")
+        return await self._database.open()
 
     async def ping(self, _namespace: str, /) -> None:
         """Check that the files are still there, without waiting for a lock.
@@ -206,10 +114,7 @@ class SqliteStore(StateStore):
         Raises:
             StoreUnavailableError: The store is closed, or one of its files was deleted or replaced.
         """
-        if self._connection is None or self._files is None:
-            raise StoreUnavailableError(f"store {self.path} is not open")
-        if self._files.find_lost():
-            await self._run_in_transaction(lambda _: None, begin="BEGIN")  # reports it
+        await self._database.check()
 
     async def read_identity(self) -> StoreIdentity:
         """Return the store's current id, and which file this is.
@@ -219,12 +124,11 @@ class SqliteStore(StateStore):
         """
 
         def read(connection: sqlite3.Connection) -> StoreIdentity:
-            assert self._files is not None, "a connection is open"
             (store_id,) = connection.execute("SELECT id FROM callboard_store").fetchone()
-            inode = self._files.inode  # containers that share the file may see other paths and device numbers
+            inode = self._database.inode  # containers that share the file may see other paths and device numbers
             return StoreIdentity(store_id, f"the file with inode {inode}" if inode else "")
 
-        return await self._run_in_transaction(read, begin="BEGIN")
+        return await self._database.run_in_transaction(read, begin="BEGIN")
 
     def list_risks(self) -> list[str]:
         """Return how this store could lose data, for `callboard doctor`. This does not access the database."""
@@ -238,44 +142,13 @@ class SqliteStore(StateStore):
             )
         ]
 
-    def _check_files(self, connection: sqlite3.Connection) -> None:
-        """Raise StoreUnavailableError if a file was deleted or replaced, since further writes would be lost."""
-        assert self._files is not None, "a connection is open"
-        if (lost := self._files.find_lost()) is None:
-            return
-        text = f"store {self.path}: {lost} was deleted or replaced while in use: restart the hosts"
-        if lost == str(self._files.log):
-            text += ". If a host's process opens the database file, as a copy does, SQLite itself may delete the log"
-            if not self._files.log.exists():  # otherwise another process may have changed the database since
-                connection.execute("PRAGMA wal_checkpoint(FULL)")  # saves the commits that only the deleted log has
-        raise StoreUnavailableError(text)
-
-    def _use_wal(self, connection: sqlite3.Connection) -> None:
-        """Enable the write-ahead log, with retries because SQLite does not wait for a concurrent switch."""
-        ends_s = monotonic() + self._timeout_ms / 1000
-        while True:
-            try:
-                connection.execute("PRAGMA journal_mode = WAL")
-            except sqlite3.OperationalError as error:
-                if error.sqlite_errorcode != sqlite3.SQLITE_BUSY or monotonic() >= ends_s:
-                    raise
-                sleep(0.01)
-            else:
-                return
-
-    def _prepare_schema(self, connection: sqlite3.Connection) -> str:
-        found = read_format(connection)
-        if found > FORMAT:
-            text = f"store {self.path} has format {found}; this callboard knows formats up to {FORMAT}"
-            raise StoreUnavailableError(text)
-        self._use_wal(connection)
-        return migrate(connection)
-
     # -- ownership ---------------------------------------------------------------------------------------
 
     @override
     async def get_ownership(self, namespace: str) -> StoreOwnership:
-        return await self._run_in_transaction(lambda connection: _read_ownership(connection, namespace), begin="BEGIN")
+        return await self._database.run_in_transaction(
+            lambda connection: _read_ownership(connection, namespace), begin="BEGIN"
+        )
 
     @override
     async def set_ownership(self, namespace: str, ownership: StoreOwnership, *, replaces: str) -> bool:
@@ -288,12 +161,14 @@ class SqliteStore(StateStore):
                 )
             return _read_ownership(connection, namespace) == ownership
 
-        return await self._run_in_transaction(write)
+        return await self._database.run_in_transaction(write)
 
     async def read_progress(self, namespace: str) -> int:
         """Return the namespace's progress counter."""
         select = "SELECT coalesce(max(progress), 0) FROM callboard_progress WHERE namespace = ?"
-        row = await self._run_in_transaction(lambda each: each.execute(select, (namespace,)).fetchone(), begin="BEGIN")
+        row = await self._database.run_in_transaction(
+            lambda each: each.execute(select, (namespace,)).fetchone(), begin="BEGIN"
+        )
         return int(row[0])
 
     async def advance_progress(self, namespace: str, seen: int) -> None:
@@ -302,14 +177,14 @@ class SqliteStore(StateStore):
             "INSERT INTO callboard_progress VALUES (?, 1) "
             "ON CONFLICT (namespace) DO UPDATE SET progress = progress + 1 WHERE progress = ?"
         )
-        await self._run_in_transaction(lambda each: each.execute(write, (namespace, seen)).rowcount)
+        await self._database.run_in_transaction(lambda each: each.execute(write, (namespace, seen)).rowcount)
 
     # -- classes -----------------------------------------------------------------------------------------
 
     async def load_classes(self, namespace: str) -> dict[str, bytes]:
         """See `ClassStore`."""
         select = "SELECT type, record FROM callboard_class WHERE namespace = ?"
-        return await self._run_in_transaction(
+        return await self._database.run_in_transaction(
             lambda connection: dict(connection.execute(select, (namespace,))), begin="BEGIN"
         )
 
@@ -320,7 +195,7 @@ class SqliteStore(StateStore):
             "WHERE :replaces IS (SELECT record FROM callboard_class WHERE namespace = :namespace AND type = :type)"
         )
         row = {"namespace": namespace, "type": actor_type, "record": record, "replaces": replaces}
-        return await self._run_in_transaction(lambda connection: connection.execute(write, row).rowcount == 1)
+        return await self._database.run_in_transaction(lambda connection: connection.execute(write, row).rowcount == 1)
 
     async def has_receipts(self, namespace: str, actor_type: str, method: str) -> bool:
         """See `ClassStore`."""
@@ -332,7 +207,7 @@ class SqliteStore(StateStore):
 
         after: str | None = ""
         while after is not None:
-            after, found = await self._run_in_transaction(partial(search, after), begin="BEGIN")
+            after, found = await self._database.run_in_transaction(partial(search, after), begin="BEGIN")
             if found:
                 return True
         return False
@@ -350,13 +225,13 @@ class SqliteStore(StateStore):
                 connection.execute(touch, (key.namespace, key.actor_type, key.actor_id))
             return Stored(value, version)
 
-        return await self._run_in_batch(load)
+        return await self._database.run_in_batch(load)
 
     @override
     # @spec: tla/stores/DurableMessages.tla::StoreSend, StoreRun
     async def commit(self, commit: Commit) -> int:
         check_commit(commit)
-        return await self._run_in_batch(partial(self._apply_commit, commit), commit.size_bytes)
+        return await self._database.run_in_batch(partial(self._apply_commit, commit), commit.size_bytes)
 
     def _apply_commit(self, commit: Commit, connection: sqlite3.Connection) -> int:
         key = commit.key
@@ -409,7 +284,7 @@ class SqliteStore(StateStore):
             with closing(connection.execute(select, (*actor, wanted.first, wanted.end))) as rows:
                 return found, wanted.take(rows)
 
-        return await self._run_in_batch(read)
+        return await self._database.run_in_batch(read)
 
     async def forget_unused(
         self, namespace: str, *, after_ms: int = UNUSED_KEPT_MS, expired_by_ms: int | None = None
@@ -417,13 +292,13 @@ class SqliteStore(StateStore):
         """Remove expired receipts, and the rows of unused actors. See `PostgresStore.forget_unused`."""
         check_retention(after_ms)
         removed, after = 0, ("", "")
-        while page := await self._run_in_transaction(partial(_list_rows, namespace, after), begin="BEGIN"):
+        while page := await self._database.run_in_transaction(partial(_list_rows, namespace, after), begin="BEGIN"):
             find_expired = partial(list_expired, namespace, (*after, *page[-1][:2]), after_ms, expired_by_ms)
-            while expired := await self._run_in_transaction(find_expired, begin="BEGIN"):
-                if not await self._run_in_transaction(partial(remove_receipts, expired)):
+            while expired := await self._database.run_in_transaction(find_expired, begin="BEGIN"):
+                if not await self._database.run_in_transaction(partial(remove_receipts, expired)):
                     break
             if keys := [ActorKey(namespace, actor_type, actor_id) for actor_type, actor_id, empty in page if empty]:
-                removed += await self._run_in_transaction(partial(_forget_rows, keys, after_ms))
+                removed += await self._database.run_in_transaction(partial(_forget_rows, keys, after_ms))
             after = page[-1][:2]
         return removed
 
@@ -435,18 +310,18 @@ class SqliteStore(StateStore):
             "ORDER BY id LIMIT ?"
         )
         place = (query.namespace, query.actor_type, query.after, query.limit)
-        return await self._run_in_transaction(
+        return await self._database.run_in_transaction(
             lambda connection: tuple(row[0] for row in connection.execute(select, place)), begin="BEGIN"
         )
 
     async def list_states(self, query: ActorQuery) -> list[StateRow]:
         """See `ScanStore`."""
         check_page(query)
-        return await self._run_in_transaction(partial(read_state_page, query), begin="BEGIN")
+        return await self._database.run_in_transaction(partial(read_state_page, query), begin="BEGIN")
 
     async def list_entries(self, query: EntryQuery) -> list[EntryRow]:
         """See `ScanStore`."""
-        return await self._run_in_transaction(partial(read_entry_page, query), begin="BEGIN")
+        return await self._database.run_in_transaction(partial(read_entry_page, query), begin="BEGIN")
 
     def _require_token(self, connection: sqlite3.Connection, key: ActorKey, fence: int) -> None:
         is_fenced = f"SELECT 1 FROM {FENCED_NAMESPACES} AND namespace = ?"  # noqa: S608
@@ -477,7 +352,7 @@ class SqliteStore(StateStore):
 
     async def load_message(self, sender: ActorKey, queue: str) -> Reminder | None:
         """See `MessageStore`."""
-        return await self._run_in_batch(lambda connection: _read_message(connection, sender, queue))
+        return await self._database.run_in_batch(lambda connection: _read_message(connection, sender, queue))
 
     async def begin_message(self, sender: ActorKey, queue: str) -> tuple[Reminder | None, bool]:
         """See `MessageStore`."""
@@ -488,7 +363,7 @@ class SqliteStore(StateStore):
                 _write_reminder(connection, sender, begun.name, begun)
             return row, begun is not None
 
-        return await self._run_in_batch(begin)
+        return await self._database.run_in_batch(begin)
 
     async def update_message(self, row: Reminder) -> None:
         """See `MessageStore`."""
@@ -498,7 +373,7 @@ class SqliteStore(StateStore):
             if present is not None and present.token == row.token:
                 _write_reminder(connection, row.key, row.name, row)
 
-        await self._run_in_batch(update, len(row.payload))
+        await self._database.run_in_batch(update, len(row.payload))
 
     # -- reminders ---------------------------------------------------------------------------------------
 
@@ -521,7 +396,7 @@ class SqliteStore(StateStore):
             _write_reminder(connection, key, reminder.name, reminder)
             return True
 
-        return await self._run_in_batch(save, len(reminder.payload))
+        return await self._database.run_in_batch(save, len(reminder.payload))
 
     @override
     async def load_reminder(self, key: ActorKey, name: str, *, fence: int) -> Reminder | None:
@@ -531,7 +406,7 @@ class SqliteStore(StateStore):
             self._check_fence(connection, key, fence)
             return _parse_reminder(connection, key, name)
 
-        return await self._run_in_batch(load)
+        return await self._database.run_in_batch(load)
 
     @override
     async def delete_reminder(self, key: ActorKey, name: str, *, fence: int, token: str | None = None) -> bool:
@@ -541,7 +416,7 @@ class SqliteStore(StateStore):
             self._check_fence(connection, key, fence)
             return _delete_row(connection, key, name, token)
 
-        return await self._run_in_batch(delete)
+        return await self._database.run_in_batch(delete)
 
     @override
     async def list_reminders(self, query: ReminderQuery) -> tuple[Reminder, ...]:
@@ -563,85 +438,11 @@ class SqliteStore(StateStore):
                 Reminder(ActorKey(query.namespace, query.actor_type, actor_id), *rest) for actor_id, *rest in rows
             )
 
-        return await self._run_in_transaction(page, begin="BEGIN")
-
-    # -- the connection ----------------------------------------------------------------------------------
-
-    def _run_in_batch[Result](
-        self, work: Callable[[sqlite3.Connection], Result], size_bytes: int = 0
-    ) -> Awaitable[Result]:
-        return self._batcher.submit(work, size_bytes)
-
-    async def _execute_batch(self, batch: list[Callable[[sqlite3.Connection], object]]) -> list[object]:
-        return await self._run_in_transaction(lambda connection: [self._attempt(work, connection) for work in batch])
-
-    def _attempt(self, work: Callable[[sqlite3.Connection], object], connection: sqlite3.Connection) -> object:
-        """Return the result or rejection of one access. A savepoint for each would double the number of statements."""
-        changes = connection.total_changes
-        try:
-            return work(connection)
-        except StoreError as error:
-            if connection.total_changes == changes:
-                return error
-            raise RolledBackError(error) from None
-        except Exception as error:  # noqa: BLE001 - reported to the caller of this access only
-            raise RolledBackError(StoreUnavailableError(f"store {self.path}: {error}")) from None
-
-    async def _run_in_transaction[Result](
-        self, work: Callable[[sqlite3.Connection], Result], *, begin: str = "BEGIN IMMEDIATE"
-    ) -> Result:
-        def run() -> Result:
-            connection = self._connection
-            if connection is None:
-                raise StoreUnavailableError(f"store {self.path} is not open")
-            self._check_files(connection)
-            if begin != "BEGIN":
-                self._checkpoint_if_due(connection)
-            connection.execute(begin)
-            try:
-                result = work(connection)
-                connection.execute("COMMIT")
-            except BaseException:
-                if connection.in_transaction:  # some errors roll back automatically
-                    connection.execute("ROLLBACK")
-                raise
-            self._check_files(connection)  # the wait for the lock can be long
-            return result
-
-        return await self._run(run)
-
-    async def _run[Result](self, work: Callable[[], Result]) -> Result:
-        if self._waiting.exhausted:
-            raise StoreUnavailableError(f"store {self.path}: {self._waiting.held} operations are already queued")
-        self._waiting.take()
-        try:
-            return await asyncio.get_running_loop().run_in_executor(self._thread, work)
-        except (sqlite3.Error, OSError) as error:
-            raise StoreUnavailableError(f"store {self.path}: {error}") from None
-        except RuntimeError as error:  # the interpreter is shutting down
-            raise StoreUnavailableError(f"store {self.path}: {error}") from None
-        finally:
-            self._waiting.release()
+        return await self._database.run_in_transaction(page, begin="BEGIN")
 
     @override
     async def close(self) -> None:
-        connections, self._checkpointer, self._connection = (self._checkpointer, self._connection), None, None
-        if any(connections):
-            loop = asyncio.get_running_loop()
-            await loop.run_in_executor(self._thread, _close_all, connections)
-        await self._batcher.abort()
-        self._thread.shutdown()
-        self._thread = _create_thread()
-
-
-def _close_all(connections: Iterable[sqlite3.Connection | None]) -> None:
-    for connection in filter(None, connections):
-        connection.close()
-
-
-def _create_thread() -> ThreadPoolExecutor:
-    """Create the database thread, which starts on first use."""
-    return ThreadPoolExecutor(1, thread_name_prefix="callboard-sqlite")
+        await self._database.close()
 
 
 def _read_ownership(connection: sqlite3.Connection, namespace: str) -> StoreOwnership:
