@@ -90,7 +90,7 @@ def test_the_guide_shows_the_published_run() -> None:
     ("name", "fault"), [("exclusive", PAUSE), ("exclusive+run", CRASH), ("eventual", PARTITION), ("barrier", PARTITION)]
 )
 async def test_only_exclusive_has_no_duplicates_on_real_replicas(name: str, fault: str, tmp_path: Path) -> None:
-    """Each target and each fault occurs. `make verify ONLY=faults` runs every combination."""
+    """Each target and each fault occurs. `make compare` runs every combination."""
     (target,) = (each for each in list_targets(None) if each.name == name)
     (result,) = await run_experiment(evolve(target, faults=(fault,)), tmp_path, print)
     assert not result.problem
