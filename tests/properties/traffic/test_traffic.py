@@ -53,13 +53,13 @@ def case(search: str, bug: str, rule: str, first: int = 0) -> object:
 @pytest.mark.parametrize(
     ("search", "bug", "rule", "first"),
     [
-        case("bursts", "shared_commit_skips_ahead", "EntriesFollowState", 15),
+        case("bursts", "shared_commit_skips_ahead", "EntriesFollowState", 7),
         case("bursts", "shared_commit_keeps_the_first_entry", "EntriesFollowState"),
-        case("bursts", "rejection_fails_all_that_share_it", "NoUnexpectedErrors", 30),
+        case("bursts", "rejection_fails_all_that_share_it", "NoUnexpectedErrors", 54),
         case("bursts", "turns_reply_before_commit", "SeenIsStored"),
-        case("messages", "shared_commit_reorders_messages", "MessagesApplyOnce", 12),
+        case("bursts", "shared_commit_reorders_messages", "MessagesApplyOnce", 151),
         case("messages", "message_rows_sort_as_text", "MessagesApplyOnce", 12),
-        case("messages", "messages_cannot_send_messages", "MessagesArrive", 3),
+        case("messages", "messages_cannot_send_messages", "MessagesArrive", 62),
         case("messages", "full_pages_end_the_alarm", "AlarmIsInTime", 2),
         case("messages", "activations_forget_the_alarm", "AlarmIsInTime", 16),
         case("messages", "parked_messages_need_no_alarm", "AlarmIsInTime", 2),
