@@ -176,3 +176,18 @@ def test_bad_options_are_refused(arguments, environment, cause):
     result = CliRunner().invoke(main, ["agent", *arguments.split()], env=environment)
     assert result.exit_code in {1, 2}
     assert cause in result.output
+
+
+@pytest.mark.slow
+@pytest.mark.process
+async def test_grpc_is_silenced_in_the_agent_but_not_in_its_command():
+    program = (
+        "import atexit, os, sys; from callboard.cli.main import main; seen = []; "
+        "sys.addaudithook(lambda event, details: event == 'import' and details[0] == 'grpc._cython.cygrpc' "
+        "and seen.append(os.getenv('GRPC_VERBOSITY'))); atexit.register(lambda: print(*set(seen))); main()"
+    )
+    command = ("sh", "-c", "echo ${GRPC_VERBOSITY-unset}")
+    async with run_replica(memory_settings()) as replica:
+        options = ("--address", f"127.0.0.1:{replica.grpc_port}")
+        async with spawn(sys.executable, "-c", program, "agent", *options, "--", *command) as agent:
+            assert (await agent.stdout.read()).split() == [b"unset", b"NONE"]

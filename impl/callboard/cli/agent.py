@@ -176,6 +176,9 @@ class _Process:
         Raises:
             click.ClickException: The cluster refuses this agent.
         """
+        environment = dict(os.environ)  # for the command, which may use gRPC itself
+        # gRPC prints each GOAWAY frame, as after a freeze, which the agent already reports. It reads this on import.
+        os.environ.setdefault("GRPC_VERBOSITY", "NONE")
         settings, system = self.settings, System()
         identity = HostIdentity.for_host(settings.namespace, settings.name) if settings.name else None
         certificates = CertificateReloader(self.tls, identity) if self.tls else None
@@ -201,7 +204,7 @@ class _Process:
             log.info("listening for polls", address=address, namespace=settings.namespace)
             if child is not None:
                 defaults = {"PORT": settings.address.rpartition(":")[2]} if settings.address else {}
-                child.start(command, {**defaults, **os.environ, VARIABLE: address}, is_detached=True)
+                child.start(command, {**defaults, **environment, VARIABLE: address}, is_detached=True)
             raise_descriptor_limit()  # for routers; the command keeps the limit that it was given
             status = await (self._serve(agent) if child is None else self._supervise(agent, child))
         if agent.failure:
