@@ -100,7 +100,10 @@ class OwnersReply:
     """
 
     def __init__(self, view: TableView) -> None:
-        hosts = {number: {"name": host.name, "address": host.address} for number, host in view.hosts.items()}
+        hosts = {  # encoded once each, and not for each of their shards
+            number: msgspec.Raw(msgspec.json.encode({"name": host.name, "address": host.address}))
+            for number, host in view.hosts.items()
+        }
         table = view.tables.get(SHARD_TYPE)
         owners = [None] * view.shards if table is None else list(map(hosts.get, table.owners))
         self.view = view
