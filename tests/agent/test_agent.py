@@ -1,6 +1,8 @@
 """Agents with their services, on virtual time."""
 
+import asyncio
 from http import HTTPStatus
+from itertools import pairwise
 
 import pytest
 
@@ -220,3 +222,42 @@ async def test_an_agent_without_an_address_only_routes():
     assert OwnersReply(waiting.result()).plain.endswith(b'"owners":[%s,%s]}' % (owner, owner))
     with pytest.raises(RequestError, match="only routes"):
         await router.lease(Poll("", frozenset()), is_descendant=False)
+
+
+async def measure_unserved_ms(cluster, condition):
+    """Wait for a condition, and return for how long the worst of four shards was unserved meanwhile."""
+    unserved_ms = [0] * 4
+    async with asyncio.timeout(30):
+        while not condition():
+            await asyncio.sleep(0.001)
+            for shard in {0, 1, 2, 3}.difference(*(each.serving for each in cluster.services)):
+                unserved_ms[shard] += 1
+    return max(unserved_ms)
+
+
+@pytest.mark.parametrize("pause_s", [0, 0.1])
+@pytest.mark.parametrize("leaver", ["a", "b"])
+async def test_neither_a_join_nor_a_leave_right_after_it_waits_for_a_timer(leaver, pause_s):
+    cluster = AgentCluster()
+    services = {"a": cluster.start_service("a")}
+    await cluster.until(lambda: services["a"].serving)
+    await cluster.wait(1)
+    services["b"] = cluster.start_service("b")
+    assert await measure_unserved_ms(cluster, lambda: len(services["b"].serving) == 2) < 30
+    await asyncio.sleep(pause_s)
+    began_ms, gone = cluster.loop.now_ms(), services.pop(leaver)
+    (stays,) = services.values()
+    cluster.processes[leaver].start(gone.agent.leave("the agent is stopping"))
+    assert await measure_unserved_ms(cluster, lambda: len(stays.serving) == 4) < 30
+    assert cluster.loop.now_ms() - began_ms < 150
+
+
+async def test_a_poll_that_confirms_a_release_is_held_like_any_other():
+    cluster = AgentCluster()
+    a = cluster.start_service("a")
+    await cluster.until(lambda: a.serving)
+    cluster.start_service("b")
+    await cluster.until(lambda: len(a.serving) == 2)
+    await cluster.wait(0.2)
+    offers = [(each.offer.shards, each.offer.until_ms) for each in a.replies[-3:]]
+    assert all(earlier != later for earlier, later in pairwise(offers)), "a reply had no news"
