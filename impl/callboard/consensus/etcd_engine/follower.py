@@ -15,6 +15,13 @@ from callboard.consensus.interface import StateMachine
 logger = logging.getLogger(__name__)
 
 LOAD_TIMEOUT_MS = 10_000
+PAGE_ENTRIES = 32
+"""This many entries of the maximum size (1 MiB) fit within the client's message limit."""
+WATCH_PATIENCE_S = 0.3
+"""How long a reader waits for the watch to deliver an entry, before it reads the log itself."""
+REWATCH_PAUSE_S = 0.2
+REJECTED_PAUSE_S = 2.0
+"""Added to that pause if etcd has rejected the watch."""
 
 EntryObserver = Callable[[LogEntry, Sequence[object]], None]
 
@@ -67,13 +74,15 @@ class LogFollower:
             CorruptRecord: A key has an invalid value, or log entries are missing.
         """
         async with self._loading:
-            for _ in range(3):
+            await self._load_snapshot()
+            # A snapshot may replace the entries in between. It covers the gap, so each repetition applies more.
+            while not await self._load_log():
+                missing = self.applied_index + 1
                 await self._load_snapshot()
-                if await self._load_log():
-                    return
-        raise CorruptRecord(
-            f"the log under {self._keys.prefix} lacks position {self.applied_index + 1}, and no snapshot covers it"
-        )
+                if self.applied_index < missing:
+                    raise CorruptRecord(
+                        f"the log under {self._keys.prefix} lacks position {missing}, and no snapshot covers it"
+                    )
 
     async def catch_up(self, index: int) -> None:
         """Wait until `index` is applied, falling back to `load` if the watch is slow. Errors from `load` propagate."""
@@ -81,7 +90,7 @@ class LogFollower:
         while self.applied_index < index:
             progress = self._progress
             try:
-                async with asyncio.timeout(0.3):
+                async with asyncio.timeout(WATCH_PATIENCE_S):
                     await progress.wait()
             except TimeoutError:
                 if not self._loading.locked():
@@ -109,8 +118,8 @@ class LogFollower:
                 logger.debug("the log watch failed, resuming after revision %d: %s", self._revision, error)
             except EtcdRejected as error:
                 logger.warning("etcd rejected the log watch, retrying: %s", error)
-                await asyncio.sleep(2)
-            await asyncio.sleep(0.2)
+                await asyncio.sleep(REJECTED_PAUSE_S)
+            await asyncio.sleep(REWATCH_PAUSE_S)
 
     async def learn_snapshot(self) -> None:
         """Update `snapshot_index` from the manifest, which another replica may have written.
@@ -165,8 +174,9 @@ class LogFollower:
         """
         while True:
             start = self._keys.entry(self.applied_index + 1)
-            # 32 entries of the maximum size (1 MiB) fit within the client's message limit.
-            page = await self._client.range(start, end_of(self._keys.log), limit=32, timeout_ms=LOAD_TIMEOUT_MS)
+            page = await self._client.range(
+                start, end_of(self._keys.log), limit=PAGE_ENTRIES, timeout_ms=LOAD_TIMEOUT_MS
+            )
             for kv in page.kvs:
                 if not self.offer(decode(LogEntry, kv.key, kv.value)):
                     return False
