@@ -13,6 +13,8 @@ from callboard.consensus.etcd_engine.layout import Head, Keys, decode, end_of
 from callboard.consensus.interface import ReadFailed
 from callboard.util.futures import await_shielded, fail
 
+READ_TIMEOUT_MS = 2000
+"""How long the client retries one read of the head. Its callers then join the next."""
 RETRY_PAUSE_S = 0.05
 
 
@@ -82,7 +84,7 @@ class LinearizableReads:
     async def _read_head(self) -> int:
         start, applied_before = self._keys.election, self._follower.applied_index
         steps = [read(start, end_of(start)), read(self._keys.head)]
-        reply = await self._client.txn([], steps, timeout_ms=2000)
+        reply = await self._client.txn([], steps, timeout_ms=READ_TIMEOUT_MS)
         self._election.apply_reply(reply, applied_before)
         kvs = reply.responses[1].response_range.kvs
         if not kvs:
