@@ -23,9 +23,9 @@ class History:
         self._states = {}
         """Whether each command is "proposed", "applied" or "rejected"."""
 
-    def make_command(self):
+    def make_command(self, size_bytes=None):
         """Return a new command, which is about to be proposed."""
-        command = (b"%d" % len(self._states)).ljust(self._command_bytes)
+        command = (b"%d" % len(self._states)).ljust(size_bytes or self._command_bytes)
         self._states[command] = "proposed"
         return command
 

@@ -10,7 +10,7 @@ from collections import deque
 from functools import partial
 from random import Random
 
-from callboard.consensus.interface import EngineFailed, EngineStartError, NotApplied, ReadFailed
+from callboard.consensus.interface import EngineFailed, EngineLimits, EngineStartError, NotApplied, ReadFailed
 from callboard.consensus.pysyncobj_engine import codec
 from callboard.consensus.pysyncobj_engine.core import Core, JoinState
 from callboard.consensus.pysyncobj_engine.elections import _PreVote
@@ -43,10 +43,12 @@ class StepWalk:
         self.settings = CoreSettings(
             fallback_ms=random.choice([2500, 100_000]),
             snapshot_entries=random.choice([4, 1000, 1000]),
+            snapshot_bytes=random.choice([200, 1 << 26, 1 << 26, 1 << 26]),
             keep_entries=random.choice([0, 2]),
             batch_bytes=random.choice([40, 40, 100, 10_000]),
             chunk_bytes=random.choice([70, 1000]),
         )
+        self.limits = EngineLimits(pending_proposals=random.choice([1, 3, 4096, 4096]))
         self.now_s = 0.0
         self.violations = []
         self.disks = {name: _make_disk() for name in self.names}
@@ -150,6 +152,7 @@ class StepWalk:
                 clock=lambda: self.now_s,
                 generator=self.random,
                 settings=self.settings,
+                limits=self.limits,
                 congested=lambda _peer: self.random.random() < 0.1,
                 joining=self.joining.get(name),
             )

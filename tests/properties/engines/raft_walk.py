@@ -10,7 +10,7 @@ from callboard.testing.virtual_time import run
 from harness.simulation.environment.disk import no_fault
 from harness.simulation.environment.embedded import FRAME_HEADER_BYTES
 from tests.properties.engines.raft_rules import RaftRules
-from tests.properties.engines.walk import LogWalk
+from tests.properties.engines.walk import LogWalk, draw_engine_limits
 from tests.support.consensus.engine_cluster import SETTINGS, EngineCluster
 
 
@@ -24,20 +24,29 @@ async def _walk(seed):
     settings = evolve(
         SETTINGS,
         snapshot_entries=random.choice([8, 30, 1000]),
+        snapshot_bytes=random.choice([1500, 1 << 26, 1 << 26]),
         keep_entries=random.choice([0, 5]),
         batch_bytes=random.choice([100, 600, 1 << 18]),
         chunk_bytes=random.choice([200, 1 << 18]),
         fallback_ms=random.choice([1000, 3000]),
     )
     names = [f"r{number}" for number in range(1, random.choice([1, 3, 3, 3, 3, 3, 3, 5, 5, 5]) + 1)]
-    await RaftWalk(EngineCluster(names, seed=seed, settings=settings), random).walk()
+    links_ms = {
+        "reconnect_ms": random.choice([50, 200, 200]),
+        "silence_ms": random.choice([400, 2000, 2000]),
+        "handshake_ms": random.choice([400, 5000]),
+    }
+    sizes = {"limits": draw_engine_limits(random), "link_buffer_bytes": random.choice([2000, 1 << 23])}
+    cluster = EngineCluster(names, seed=seed, settings=settings, **links_ms, **sizes)
+    timeouts_ms = settings.heartbeat_ms, settings.election_min_ms, settings.election_max_ms, settings.fallback_ms
+    await RaftWalk(cluster, random, [*timeouts_ms, *links_ms.values()]).walk()
 
 
 class RaftWalk(LogWalk):
     """The cluster checks Raft's invariants, and this walk adds `RaftRules`."""
 
-    def __init__(self, cluster, random):
-        super().__init__(cluster, random, snapshot_bytes=400, command_bytes=100)
+    def __init__(self, cluster, random, waits_ms):
+        super().__init__(cluster, random, waits_ms, snapshot_bytes=400, command_bytes=100)
         self.disturbances += [self._crash_during_write, self._break_disk, self._compact, self._slow_down_disk]
         if len(cluster.replica_ids) > 1:
             self.disturbances += [self._reset, self._slow_down_link, self._split, self._depose, self._depose]
@@ -139,13 +148,13 @@ class RaftWalk(LogWalk):
         self.propose_many(leader, self.random.choice([0, 1, 3, 40]))
 
     def _partition(self, side):
-        loop, duration_s = self.cluster.loop, self.random.choice([0.6, 0.9, 1.2, 2])
+        loop, duration_s = self.cluster.loop, self.draw_duration_s(0.6, 0.9, 1.2, 2)
         loses, one_way = self.random.random() < 0.7, self.random.random() < 0.2
         for name in sorted(side):
             for other in self.cluster.others(*side):
                 self.cluster.links.cut(other, name, one_way=one_way)
                 if loses:
-                    loop.call_later(duration_s - 0.01, self.cluster.tcp.reset, name, other)
+                    loop.call_later(max(0, duration_s - 0.01), self.cluster.tcp.reset, name, other)
         loop.call_later(duration_s, self.heal)
 
     def _crash_during_write(self):

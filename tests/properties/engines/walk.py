@@ -3,20 +3,33 @@
 import asyncio
 from functools import partial
 
-from callboard.consensus.interface import ApplyResult, EngineStartError, ReadFailed
+from callboard.consensus.interface import ApplyResult, EngineLimits, EngineStartError, ReadFailed
 from callboard.testing.virtual_time import call_outside
 from tests.properties.engines.history import LINEARIZABLE, CheckedMachine, History
+from tests.properties.limits import draw_around
+from tests.properties.schedules.waits import draw_duration_ms
 from tests.support.consensus.conformance import capture_outcome
 from tests.support.consensus.processes import Walk
 
 RECOVERY_S = 30
+COMMAND_BYTES_MAX = 4096
+LONGEST_WAIT_MS = 3000
+
+
+def draw_engine_limits(random):
+    """Return limits that the clients' bursts exceed in some walks."""
+    return EngineLimits(pending_proposals=random.choice([2, 8, 64, 64]), command_bytes=COMMAND_BYTES_MAX)
 
 
 class LogWalk(Walk):
-    """Proposes and reads during random faults. Subclasses add their engine's faults and rules."""
+    """Proposes and reads during random faults. Subclasses add their engine's faults and rules.
 
-    def __init__(self, cluster, random, **sizes):
+    Faults last for about one of `waits_ms`, the engine's timeouts and pauses.
+    """
+
+    def __init__(self, cluster, random, waits_ms, **sizes):
         super().__init__(cluster, random)
+        self._waits_ms = waits_ms
         cluster.start_replica = self.start_replica
         self.report = cluster.report_violation
         self.history = History(self.report, **sizes)
@@ -50,7 +63,8 @@ class LogWalk(Walk):
     # -- the rules -----------------------------------------------------------------------------------------------------
 
     async def _propose(self, name, engine, timeout_ms):
-        command = self.history.make_command()
+        size_bytes = draw_around(self.random, COMMAND_BYTES_MAX) if self.random.random() < 0.01 else None
+        command = self.history.make_command(size_bytes)
         outcome = await capture_outcome(engine.propose(command, timeout_ms=timeout_ms))
         self.history.check_outcome(name, command, outcome)
         if self.random.random() < 0.2:  # the other replicas are most likely to be behind now
@@ -98,7 +112,9 @@ class LogWalk(Walk):
                 if loop.time() < self.quiet_until_s:
                     continue
                 if random.random() >= writes:
-                    self._send(random.choice([self.pick_leader, self.pick_replica])(), self._read)
+                    name = random.choice([self.pick_leader, self.pick_replica])()
+                    for _ in range(10 if random.random() < 0.02 else 1):
+                        self._send(name, self._read)
                     continue
                 name = self.pick_leader()
                 for _ in range(random.choice([10, 30]) if random.random() < 0.04 else 1):
@@ -112,6 +128,12 @@ class LogWalk(Walk):
             self._send(name, self._propose)
 
     # -- faults --------------------------------------------------------------------------------------------------------
+
+    def draw_duration_s(self, *usual_s):
+        """Return how long a fault lasts: one of `usual_s` or, as often, about one of the engine's waits."""
+        if usual_s and self.random.random() < 0.5:
+            return self.random.choice(usual_s)
+        return draw_duration_ms(self.random, self._waits_ms, LONGEST_WAIT_MS) / 1000
 
     def is_ready(self, name):
         """Return whether a replica's engine has started, and was neither stopped nor killed since."""
@@ -171,7 +193,7 @@ class LogWalk(Walk):
             self.cluster.replicas[name].call(self.cluster.engines[name].set_eligible, eligible)
 
     def _freeze_leader(self):
-        self.freeze(self.pick_leader(), self.random.choice([0.7, 1.5, 3]))
+        self.freeze(self.pick_leader(), self.draw_duration_s(0.7, 1.5, 3))
 
     def freeze(self, name, duration_s):
         """Pause a replica. When it resumes, requests may reach it before its timers and messages do."""

@@ -3,8 +3,9 @@
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
+from callboard.core.hosts import liveness
 from callboard.core.hosts.known_hosts import KnownHost
-from callboard.core.hosts.liveness import BLACKOUT_MEMBERS_MIN, BLACKOUT_TIMEOUTS, Liveness
+from callboard.core.hosts.liveness import Liveness
 from callboard.core.state.commands import RemoveTombstones
 from callboard.core.state.slot_records import HandoffSettings
 from tests.support.log_driver import LogDriver, python_host
@@ -70,16 +71,17 @@ class LivenessMachine(RuleBasedStateMachine):
                 elif host.version >= self.awaited[host][0]:
                     self.awaited[host] = host.sent_version, self.now_ms
 
-    @rule(quarters=st.sampled_from([1, 1, 2, 3, 4 * BLACKOUT_TIMEOUTS - 1]))
+    @rule(quarters=st.sampled_from([1, 1, 2, 3, 4 * liveness.BLACKOUT_TIMEOUTS - 1]))
     def pass_time(self, quarters: int) -> None:
         self.now_ms += quarters * TIMEOUT_MS // 4
 
     def is_blackout(self) -> bool:
         are_quiet = all(self.now_ms - host.heard_ms >= TIMEOUT_MS // 2 for host in self.members)
-        return are_quiet and len(self.members) >= BLACKOUT_MEMBERS_MIN
+        return are_quiet and len(self.members) >= liveness.BLACKOUT_MEMBERS_MIN
 
     def compute_deadline_ms(self, from_ms: int) -> int:
-        due_ms, latest_ms = max(from_ms, self.blackout_ended_ms) + TIMEOUT_MS, from_ms + BLACKOUT_TIMEOUTS * TIMEOUT_MS
+        due_ms = max(from_ms, self.blackout_ended_ms) + TIMEOUT_MS
+        latest_ms = from_ms + liveness.BLACKOUT_TIMEOUTS * TIMEOUT_MS
         return latest_ms if due_ms <= self.now_ms and self.is_blackout() else min(due_ms, latest_ms)
 
     @invariant()

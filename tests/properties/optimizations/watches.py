@@ -17,6 +17,8 @@ KINDS = st.sets(st.sampled_from("ABC"), min_size=1)
 SLOTS = st.sets(st.sampled_from([0, 1, 254, 255, 256, 257, -1]), min_size=1, max_size=3)
 """The edges of the chunks in which tables are compared."""
 ROUTERS = st.integers(0, 1)
+KEPT = 64
+"""How many deltas `TableStreams` keeps."""
 
 
 class WatchMachine(RuleBasedStateMachine):
@@ -54,6 +56,14 @@ class WatchMachine(RuleBasedStateMachine):
         if self.cursors:
             [delta] = self.streams._watched["shop"].feed.find_deltas(version)
             assert not delta.is_snapshot, "a small change needs the whole table"
+
+    @rule(count=st.integers(KEPT - 2, KEPT + 2), routers=st.sets(ROUTERS, max_size=1))
+    def move_often(self, count: int, routers: set[int]) -> None:
+        """Other routers than these fall about as far behind as the replica keeps deltas."""
+        for number in range(count):
+            self.move_slots({min(self.namespace.tables)}, {0}, 1 + number % 2, 1)
+            for router in routers:
+                self.poll(router)
 
     @rule(routers=st.sets(ROUTERS, min_size=1))
     def disconnect(self, routers: set[int]) -> None:

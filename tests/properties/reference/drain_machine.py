@@ -6,7 +6,8 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, rule
 
-from callboard.core.hosts.auto_drain import CONFIRM_PERIODS, DOUBLINGS_MAX, RECOVERY_PERIODS, DrainPolicy
+from callboard.core.hosts import auto_drain
+from callboard.core.hosts.auto_drain import DrainPolicy
 from callboard.core.hosts.messages import HealthReport
 from callboard.core.state.commands import CommitHostBatch, CreateHostNamespace
 from callboard.core.state.records import ReplicatedState
@@ -17,6 +18,12 @@ from callboard.core.state.versions import Policy
 WITNESSES, SUSPECTS = "abcd", "xy"
 """Six hosts, so the limits allow both suspects to be drained. tests/core/state/test_drains.py covers the limits."""
 FAULTS = st.sampled_from([HostFault.STORE, HostFault.PORT, HostFault.LEASE, HostFault.APPLICATION])
+
+
+def list_healthy_periods() -> list[int]:
+    """Return times around the present limits. Only a shrunk `RESET_PERIODS` is within reach."""
+    recovery = auto_drain.RECOVERY_PERIODS
+    return [0, 2, recovery - 1, recovery, 2 * recovery, min(auto_drain.RESET_PERIODS + 1, 30)]
 
 
 class DrainMachine(RuleBasedStateMachine):
@@ -44,8 +51,8 @@ class DrainMachine(RuleBasedStateMachine):
 
     @rule(
         faults=st.dictionaries(st.sampled_from(SUSPECTS), FAULTS, min_size=1),
-        duration=st.integers(1, CONFIRM_PERIODS + 2),
-        then_healthy=st.sampled_from([0, 2, RECOVERY_PERIODS - 1, RECOVERY_PERIODS, 2 * RECOVERY_PERIODS]),
+        duration=st.integers(1, auto_drain.CONFIRM_PERIODS + 2),
+        then_healthy=st.builds(list_healthy_periods).flatmap(st.sampled_from),
     )
     def fail(self, faults: dict[str, HostFault], duration: int, then_healthy: int) -> None:
         for present in [faults] * duration + [{}] * then_healthy:
@@ -72,21 +79,28 @@ class DrainMachine(RuleBasedStateMachine):
     def check(self, name: str, faults: dict[str, HostFault]) -> None:
         self.healthy_for[name] = 0 if name in faults else self.healthy_for[name] + 1
         self.faulty_for[name] += name in faults
-        if self.healthy_for[name] >= RECOVERY_PERIODS:
+        if self.healthy_for[name] >= auto_drain.RECOVERY_PERIODS:
             self.faulty_for[name] = 0
         namespace = self.policy.namespace
         is_drained = namespace.members[name].incarnation not in namespace.tables["A"].owners
+        is_reset = self.healthy_for[name] >= auto_drain.RESET_PERIODS
         if name in self.drained:
-            probation = RECOVERY_PERIODS << min(self.drains[name] - 1, DOUBLINGS_MAX)
-            assert is_drained == (self.healthy_for[name] < probation), f"{name} must return after {probation} periods"
+            probation = auto_drain.RECOVERY_PERIODS << min(self.drains[name] - 1, auto_drain.DOUBLINGS_MAX)
+            has_recovered = self.healthy_for[name] >= probation
+            assert is_drained != (has_recovered or is_reset), f"{name} must return after {probation} periods"
+            is_reset = is_reset and not has_recovered  # a record changes only once in a period
         elif is_drained:
-            assert self.faulty_for[name] >= CONFIRM_PERIODS, f"{name} was drained for a brief fault"
+            assert self.faulty_for[name] >= auto_drain.CONFIRM_PERIODS, f"{name} was drained for a brief fault"
             assert namespace.get_drain_fault(name) is faults[name], (
                 f"{name} was drained for {namespace.get_drain_fault(name)}, expected {faults[name]}"
             )
             self.drains[name] += 1
         else:
-            assert self.faulty_for[name] <= CONFIRM_PERIODS, f"{name} keeps its slots despite a lasting fault"
+            assert self.faulty_for[name] <= auto_drain.CONFIRM_PERIODS, (
+                f"{name} keeps its slots despite a lasting fault"
+            )
+        if is_reset:
+            self.drains[name] = 0
         (self.drained.add if is_drained else self.drained.discard)(name)
 
 

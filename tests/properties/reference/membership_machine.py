@@ -48,7 +48,7 @@ NAMESPACES = ("default", "other")
 TYPES = ("Cart", "Lamp")
 OPERATORS = ("a", "b", "c", "d")
 ANSWERED_WITH_A_VERSION = (CreateNamespace, DeleteNamespace, CommitBatch, RaiseGeneration)
-LIMITS = {"SESSIONS_MAX": 4, "SESSION_IDLE_ENTRIES": 12, "RESULTS_PER_SESSION_MAX": 5, "OPERATOR_RESULTS_MAX": 2}
+LIMITS = {"SESSIONS_MAX": 4, "SESSION_IDLE_ENTRIES": 12, "RESULTS_PER_SESSION_MAX": 2, "OPERATOR_RESULTS_MAX": 2}
 
 hosts = st.builds(
     SidecarRecord,

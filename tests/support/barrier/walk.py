@@ -60,7 +60,9 @@ def _raise_generation(network: BarrierNetwork, _random: Random, _: Sidecar) -> N
 
 
 def _advance_time(network: BarrierNetwork, random: Random, _: Sidecar) -> None:
-    network.advance(random.choice([10, 100, 500, 1000]))
+    times = network.settings
+    waits_ms = times.calm_ms, times.retry_ms, times.phase_ms_min, times.round_timeout_ms, times.member_grace_ms // 10
+    network.advance(random.choice([10, 100, 500, 1000, max(0, random.choice(waits_ms) + random.randint(-1, 1))]))
 
 
 def _deliver_pending(network: BarrierNetwork, random: Random, _: Sidecar) -> None:

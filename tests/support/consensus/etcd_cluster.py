@@ -16,10 +16,11 @@ from tests.support.consensus.processes import ProcessCluster
 class ModelEtcdCluster(ProcessCluster):
     """Replicas with the etcd engine, which run inside `with cluster.etcd.serve()`. `settings` go to `EtcdSettings`."""
 
-    def __init__(self, replica_ids, directory, *, members=3, **settings):
+    def __init__(self, replica_ids, directory, *, members=3, limits=LIMITS, **settings):
         super().__init__(replica_ids, Links(Random(0)))
         self.etcd = EtcdModel(self.links, members)
         self._directory = directory
+        self._limits = limits
         self._settings = {"prefix": KEYS.prefix, "allow_plaintext": True, **settings}
         self._newest = {}
 
@@ -29,7 +30,7 @@ class ModelEtcdCluster(ProcessCluster):
         endpoints = ",".join(self.etcd.endpoints[first:] + self.etcd.endpoints[:first])
         settings = EtcdSettings(data_dir=self._directory / replica_id, endpoints=endpoints, **self._settings)
         engine = self._newest[replica_id] = EtcdEngine(
-            state_machine, replica_id=replica_id, settings=settings, limits=LIMITS, clock=self.loop.time
+            state_machine, replica_id=replica_id, settings=settings, limits=self._limits, clock=self.loop.time
         )
         return engine
 

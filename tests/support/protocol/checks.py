@@ -12,9 +12,6 @@ from tests.support.protocol.parts import Process, Slot
 if TYPE_CHECKING:
     from tests.support.protocol.network import ProtocolNetwork
 
-LONGER_THAN_FAILURE_MS = 1000
-"""More than the failure timeout of the network's settings, on the slowest clock."""
-
 HOST_STATES: dict[tuple[HostPhase, bool, bool, bool], tuple[Policy, ...]] = {
     # phase, _leaving, _relinquished, _removed
     (HostPhase.JOINING, False, False, False): (Policy.EXCLUSIVE, Policy.EVENTUAL),
@@ -75,14 +72,15 @@ def check_grants(network: ProtocolNetwork) -> None:
                     raise PropertyViolation("SingleActivation", text)
 
 
-def check_healed(network: ProtocolNetwork) -> None:
+def check_healed(network: ProtocolNetwork, *, extra_ms: int = 0) -> None:
     """Stop all faults, and check that in bounded time every host has the newest table and each slot is served once."""
     for process in network.processes:
         process.paused = False
         for turn in list(process.turns):  # a retained actor moves only when its turn ends
             process.end_turn(turn)
     reconnect_hosts(network)
-    bound_ms = 3 * (network.settings.failure_timeout_ms + network.settings.wait_ms()) + 1000
+    times = network.namespace.settings
+    bound_ms = 3 * (times.failure_timeout_ms + times.wait_ms()) + 1000 + extra_ms
     if not _converges_within(network, bound_ms):
         for problem in _list_unconverged(network):
             raise PropertyViolation("Convergence", problem)
@@ -90,7 +88,7 @@ def check_healed(network: ProtocolNetwork) -> None:
             raise PropertyViolation("EventuallyServed", problem)
         for problem in _list_served_twice(network):
             raise PropertyViolation("ExactlyOneAfterHeal", problem)
-    _check_no_member_is_removed(network)
+    _check_no_member_is_removed(network, extra_ms)
 
 
 def _converges_within(network: ProtocolNetwork, bound_ms: int) -> bool:
@@ -102,16 +100,17 @@ def _converges_within(network: ProtocolNetwork, bound_ms: int) -> bool:
     return False
 
 
-def _check_no_member_is_removed(network: ProtocolNetwork) -> None:
+def _check_no_member_is_removed(network: ProtocolNetwork, extra_ms: int) -> None:
     """Add a host, and check that no healthy member is removed for longer than the failure timeout."""
     before = set(network.members)
+    bound_ms = network.namespace.settings.failure_timeout_ms + 300  # more than that timeout on the slowest clock
     network.start("late", ("cart", "user"))
-    if not _converges_within(network, LONGER_THAN_FAILURE_MS):
+    if not _converges_within(network, bound_ms + extra_ms):
         for problem in _list_served_twice(network):
             raise PropertyViolation("ExactlyOneAfterHeal", problem)
         problems = [*_list_unconverged(network), *_list_unserved(network)]
-        raise PropertyViolation("Convergence", f"not converged {LONGER_THAN_FAILURE_MS} ms after a join: {problems}")
-    network.advance(LONGER_THAN_FAILURE_MS, settle=True)
+        raise PropertyViolation("Convergence", f"not converged {bound_ms + extra_ms} ms after a join: {problems}")
+    network.advance(bound_ms, settle=True)
     if before - network.members:
         text = f"healthy members {sorted(before - network.members)} were removed"
         raise PropertyViolation("Convergence", text)
