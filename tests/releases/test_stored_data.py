@@ -13,7 +13,17 @@ import msgspec
 import pytest
 
 from callboard.core.state.feature_levels import HOSTS_LEVEL
-from callboard.host import Actor, CallSettings, Host, HostRefusedError, HostSettings, method, persistent
+from callboard.host import (
+    Actor,
+    CallSettings,
+    Host,
+    HostRefusedError,
+    HostSettings,
+    ReminderSettings,
+    RuntimeLimits,
+    method,
+    persistent,
+)
 from callboard.protos.generated import admin_pb2
 from callboard.transport import StatusError
 from harness.cluster.etcd import EtcdCluster
@@ -39,7 +49,9 @@ from tests.releases.program import (
 )
 
 RELEASES = ["1.0.0", "1.1.0", "1.1.1", "2.0.0", "3.0.0"]
-SETTINGS = HostSettings(calls=CallSettings(timeout_ms=120_000))
+LIMITS = RuntimeLimits(reminders=ReminderSettings(retry_max_ms=1_000))
+"""A message that has been parked since its release would otherwise be looked at only once a minute."""
+SETTINGS = HostSettings(calls=CallSettings(timeout_ms=120_000), limits=LIMITS)
 pytestmark = [pytest.mark.process, pytest.mark.parametrize("version", RELEASES)]
 
 
