@@ -30,7 +30,7 @@ jobs:
         with:
           go-version-file: impl/examples/go-router/go.mod
           cache-dependency-path: "**/go.sum"
-      - uses: actions/setup-node@v6 # for the counter example
+      - uses: actions/setup-node@v7 # for the counter example
         with:
           node-version: 26
       - run: git config --system --add safe.directory "$GITHUB_WORKSPACE"

@@ -71,8 +71,9 @@ def plan_parts(size: str, jobs: int) -> list[Part]:
     matrix = sized(f"harness.simulation.matrix --jobs {jobs}", "leader/port/refused --seeds 1")
     live = f"pytest -v -n {jobs} --maxschedchunk 1 tests/faults/test_live.py -m"
     faults = sized(f"{live} live", "-k leaders-and-hosts-fail", "--fault-seeds 1-5", "--fault-seeds 1-24")
-    tutorials = "tests/docs/test_tutorials.py tests/docs/test_workload_page.py"
-    controls = sized(f"{live} control {tutorials}", "-k task_exception_is_not_retrieved")
+    comparison = [] if size == "smoke" else ["harness.faults.compare"]
+    others = "tests/docs/test_tutorials.py tests/docs/test_workload_page.py tests/simulation/test_starvation.py"
+    controls = sized(f"{live} control {others}", "-k task_exception_is_not_retrieved")
     models = sized("harness.modelcheck --tier quick", "--module FollowerReads")
     proofs = sized("harness.proof.theorems", "--module Leases", "--mutants")
     traces = [
@@ -106,7 +107,7 @@ def plan_parts(size: str, jobs: int) -> list[Part]:
         Part("simulated", "simulated clusters, with hosts or agents", 40, [simulated, agents]),
         Part("embedded", "simulated clusters with Raft on failing disks", 18, [embedded]),
         Part("matrix", "recovery from gray failures, on virtual time", 19, [matrix]),
-        Part("faults", "real clusters of every policy under faults", 26, [faults]),
+        Part("faults", "real clusters of every policy under faults", 33, [faults, *comparison]),
         Part("controls", "seeded bugs that the fault suite must catch", 29, [controls]),
         Part("models", "the quick TLC models and all of their mutants", 5, [models]),
         Part("proofs", "safety proofs and their mutants", 6, [proofs]),
