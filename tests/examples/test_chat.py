@@ -13,7 +13,7 @@ from uuid import uuid4
 import pytest
 from attrs import Factory, define
 from httpx2 import ASGITransport, AsyncClient
-from playwright.async_api import Locator, expect
+from playwright.async_api import Locator, Request, Route, expect
 
 from callboard.host import CallError, ReminderQuery, Router
 from callboard.testing import ActorTestCluster
@@ -341,6 +341,27 @@ async def test_the_page_survives_a_reload_a_killed_worker_and_a_deploy(tmp_path:
         os.killpg(server.process.pid, signal.SIGCONT)
         await page.get_by_text("You asked: Are you there?").wait_for()
         await expect(answers).to_have_count(3)
+
+        async def delay(route: Route) -> None:
+            late.append(route.request)
+            await page.evaluate("{ const now = performance.now() + 60_000; performance.now = () => now; }")
+            await route.abort()
+
+        # The page gives up on requests that arrive later, as they do at workers that were frozen for longer.
+        late: list[Request] = []
+        await page.route("**/exchanges/**", delay)
+        for _ in range(2):
+            await page.get_by_label("Question").fill("Still there?")
+            await page.get_by_role("button", name="Ask").click()
+            await page.get_by_text("Please try again").wait_for()
+        await page.screenshot(path=tmp_path / "unconfirmed.png")
+        for request in late:
+            assert (await page.request.fetch(request)).ok
+        await page.get_by_text("Still there?", exact=True).wait_for()
+        await expect(page.get_by_role("alert", include_hidden=True)).to_be_empty()
+        await expect(page.get_by_label("Question")).to_have_value("")
+        assert len({request.url for request in late}) == 1, "a question that is typed again counts once"
+        await page.screenshot(path=tmp_path / "confirmed.png")
 
 
 @pytest.mark.slow

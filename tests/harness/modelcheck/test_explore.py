@@ -61,3 +61,10 @@ async def test_explorer_steps_forward_and_back(tmp_path: Path) -> None:
         await page.goto(link)
         await page.reload()
         assert await page.inner_text("#state") == state, "a link leads to the same state"
+        await page.goto(link.replace(f"{MOVE}/", f"{MOVE}%2F") + ".9%")
+        await page.reload()
+        assert await page.inner_text("#state") == state, "a damaged link leads as far as it can"
+        await page.goto("about:blank")
+        await page.goto(f"{target.as_uri()}#bad%")
+        assert TOURS[DUPLICATE].explanation in await page.inner_text("#story")
+        await page.screenshot(path=tmp_path / "explorer.png")
