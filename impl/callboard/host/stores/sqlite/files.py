@@ -71,7 +71,7 @@ class OpenFiles:
         self.log = Path(f"{database}-wal")
         names = (str(database), str(self.log), f"{database}-shm")
         self._opened = [(name, _identify(os.stat(name))) for name in names]  # noqa: PTH116
-        self.inode = self._opened[0][1][0]
+        self.inode: int = self._opened[0][1][0]
         self.log_bytes = 0
 
     def find_lost(self) -> str | None:
