@@ -34,7 +34,7 @@ from tests.properties.reference.lemma_network import LemmaNetwork
 from tests.properties.schedules.waits import draw_duration_ms
 from tests.support.protocol.checks import check_grants, check_healed
 from tests.support.protocol.parts import KINDS, NAMES, NAMESPACE, RATE_ERROR_PPM, SLOT_BITS, LeaderEpoch, Process
-from tests.support.protocol.walk import STEPS, stall_host, start_host
+from tests.support.protocol.walk import STEPS, stall_host, start_host, start_turns
 
 WALK_STEPS = 80
 LONGEST_WAIT_MS = 4000
@@ -70,6 +70,10 @@ class OperatedNetwork(LemmaNetwork):
         if isinstance(effect, CloseStream) and effect.status == "RESOURCE_EXHAUSTED":  # the host tries again
             self.counts["joins at a limit"] += 1
             effect = evolve(effect, status="ABORTED")
+            newest = {path.process: path for path in self.paths}
+            for path in self.paths:
+                if path is not newest[path.process]:  # keepalives end the streams that hosts and relays have left
+                    self.break_path(path)
         super()._apply_leader_effect(leader_epoch, effect)
 
     def dispatch_to_host(self, process: Process, event: HostEvent) -> None:
@@ -120,7 +124,8 @@ class OperatedNetwork(LemmaNetwork):
 
 
 def suffer_outage(network: OperatedNetwork, random: Random) -> None:
-    """Hold a few channels back, or none, while everything else works."""
+    """Hold a few channels back, or none, while turns run and everything else works."""
+    start_turns(network, random)
     channels = [(kind, each) for kind in ("up", "down", "runtime") for each in network.alive()]
     held = set[object](random.sample(["log", "leader", "up", "down", *channels], random.choice([0, 1, 1, 2, 3])))
     for _ in range(0, draw_duration_ms(random, network.list_waits_ms(), LONGEST_WAIT_MS), EXCHANGE_MS):
@@ -229,9 +234,6 @@ def end_operations(network: OperatedNetwork, random: Random) -> None:
         if process.name in VISITORS:
             network.crash(process)
     read_store(network, random, share=1)
-    for path in network.paths:
-        if path.connection != path.process.connections:  # a keepalive would end it
-            network.break_path(path)
     network.change(CommitHostBatch(network.state.epoch, NAMESPACE, marks=tuple(map(HostMark, NAMES))))
 
 
