@@ -132,7 +132,7 @@ _BATCHES = Group(
         "host.stores.base.ReminderQuery.limit": (1, 2),
         "host.stores.batching.BATCH_BYTES_MAX": (1, 15_000),
         "host.stores.batching.BATCH_REQUESTS_MAX": (1, 2, 3),
-        "host.stores.sqlite.store.LOG_BYTES_MAX": (50_000,),
+        "host.stores.sqlite.database.LOG_BYTES_MAX": (50_000,),
     },
 )
 GROUPS = (_TRANSACTIONS, _SIZES, _WAITS, _CLOCKS, _SCHEDULES, CAPACITIES, _BATCHES)
