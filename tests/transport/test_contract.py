@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import time
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager, closing, suppress
 from functools import partial
@@ -323,6 +324,28 @@ async def test_a_cancelled_read_ends_the_call(world: World) -> None:
         assert ended.value.code == Code.CANCELLED
         await endless.cancelled.wait()
         stream.close()
+
+
+@pytest.mark.parametrize("status", [OK, MOVED], ids=lambda each: each.code)
+async def test_a_cancellation_survives_the_end_of_the_call(world: World, status: Status) -> None:
+    """Otherwise a loop that reconnects would continue, and its owner would wait for it forever."""
+
+    async def serve(_call: ServerCall) -> Status:
+        served.set()
+        return status
+
+    async with serving(world, streams={"Serve": serve}) as channel:
+        for iterations in range(12):
+            served, stream = asyncio.Event(), channel.stream("/S/Serve")
+            reading = asyncio.ensure_future(stream.read())
+            await served.wait()
+            for _ in range(iterations):
+                time.sleep(0.001)  # noqa: ASYNC251  # gRPC's threads advance the call between two iterations
+                await asyncio.sleep(0)
+            was_running = reading.cancel()
+            await asyncio.gather(reading, return_exceptions=True)
+            stream.close()
+            assert reading.cancelled() == was_running, iterations
 
 
 async def test_a_server_cannot_write_to_a_client_that_left(world: World) -> None:

@@ -5,7 +5,8 @@ import os
 import re
 import ssl
 from collections import deque
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from typing import Any, NoReturn, cast
 
 import grpc
@@ -115,7 +116,8 @@ class GrpcChannel:
         try:
             grpc_channel = await self._wait_connected(connection, ends)
             call: grpc.aio.UnaryUnaryMultiCallable[Any, Any] = grpc_channel.unary_unary(method)
-            reply: bytes = await call(message, timeout=max(0.0, ends - loop.time()))
+            with _keep_cancellation():
+                reply: bytes = await call(message, timeout=max(0.0, ends - loop.time()))
         except grpc.aio.AioRpcError as error:
             raise _to_status_error(error) from None
         except asyncio.CancelledError:
@@ -319,7 +321,8 @@ class _StreamCall:
     @staticmethod
     async def _receive(call: grpc.aio.StreamStreamCall[Any, Any]) -> bytes | None:
         try:
-            return cast("bytes", await anext(aiter(call)))  # `call.read` drops received messages once the call is done
+            with _keep_cancellation():
+                return cast("bytes", await anext(aiter(call)))  # `call.read` drops messages once the call is done
         except StopAsyncIteration:
             if await call.code() is grpc.StatusCode.OK:
                 return None
@@ -356,6 +359,21 @@ class _StreamCall:
         if self._connection is not None:
             self._channel.release(self._connection)
             self._connection = None
+
+
+@contextmanager
+def _keep_cancellation() -> Iterator[None]:
+    """Raise CancelledError if the task is cancelled in this block. grpc.aio drops it if the call has just ended."""
+    task = asyncio.current_task()
+    assert task is not None
+    cancellations = task.cancelling()
+    try:
+        yield
+    except Exception:
+        if task.cancelling() <= cancellations:
+            raise
+    if task.cancelling() > cancellations:
+        raise asyncio.CancelledError
 
 
 def apply_stream_workarounds(call: Any) -> None:
