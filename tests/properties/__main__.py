@@ -22,6 +22,7 @@ import click
 from callboard.cli.types import DurationMs
 from harness.seeded_bugs import BUGS
 from tests.properties.cluster.shrink import replay
+from tests.properties.limits import use_limits
 from tests.properties.reference.machines import find_machine, find_walk
 from tests.properties.search import MACHINES, NAMES, ON_ANY_STORE, STORES, Batch, Task, plan_batches, search
 from tests.properties.store_walks import STORE_WALKS
@@ -102,8 +103,11 @@ def _report_failure(say: Say, task: Task, batch: Batch, examples: int, cpu_s: fl
     shrunk = f"; shrunk in {batch.shrink_s:.0f}" if task.name in MACHINES else ""
     say(f"Found in {examples} examples and {cpu_s:.0f} CPU seconds{shrunk}.")
     say(f"Repeat: {_format_command([task.name], task.seed, task.bug, task.store)}")
-    if task.bug and task.name == "cluster" and (violation := replay(batch.steps[1:-1])):  # only workers have the bug
-        raise click.ClickException(f"these steps also fail without the seeded bug:\n{violation}")
+    if task.bug and task.name == "cluster":
+        with use_limits(batch.limits):
+            violation = replay(batch.steps[1:-1])  # only workers have the bug
+        if violation:
+            raise click.ClickException(f"these steps also fail without the seeded bug:\n{violation}")
 
 
 def _run_searches(

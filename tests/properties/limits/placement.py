@@ -191,6 +191,8 @@ _SERVICE = Group(
         "server.hosts.relay.WAITING_BYTES": (5000,),
         "server.hosts.stores.CHECK_INTERVAL_MS": (100,),
         "server.hosts.stores.DEMANDS_MAX": (1,),
+        "server.hosts.stream.DIGESTS_KEPT": (1, 2),
+        "server.hosts.table_streams.DELTAS_KEPT": (1, 2),
         "server.leader.port_probes.AWAIT_PEERS_S": (1, 3),
         "server.leader.port_probes.REDIAL_S": (1,),
         "server.replica.LEADER_POLL_S": (0.3,),

@@ -11,14 +11,12 @@ from callboard.core.state.table_view import TableError, build_view, empty_view
 from callboard.core.state.versions import Policy, Version
 from callboard.protos import convert
 from callboard.protos.generated import host_pb2
-from callboard.server.hosts.table_streams import TableStreams
+from callboard.server.hosts.table_streams import DELTAS_KEPT, TableStreams
 
 KINDS = st.sets(st.sampled_from("ABC"), min_size=1)
 SLOTS = st.sets(st.sampled_from([0, 1, 254, 255, 256, 257, -1]), min_size=1, max_size=3)
 """The edges of the chunks in which tables are compared."""
 ROUTERS = st.integers(0, 1)
-KEPT = 64
-"""How many deltas `TableStreams` keeps."""
 
 
 class WatchMachine(RuleBasedStateMachine):
@@ -57,7 +55,7 @@ class WatchMachine(RuleBasedStateMachine):
             [delta] = self.streams._watched["shop"].feed.find_deltas(version)
             assert not delta.is_snapshot, "a small change needs the whole table"
 
-    @rule(count=st.integers(KEPT - 2, KEPT + 2), routers=st.sets(ROUTERS, max_size=1))
+    @rule(count=st.integers(DELTAS_KEPT - 2, DELTAS_KEPT + 2), routers=st.sets(ROUTERS, max_size=1))
     def move_often(self, count: int, routers: set[int]) -> None:
         """Other routers than these fall about as far behind as the replica keeps deltas."""
         for number in range(count):

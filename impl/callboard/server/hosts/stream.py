@@ -29,6 +29,8 @@ log = get_logger(__name__)
 
 RELAY_READS = (b"\x0a", b"\x12")
 """Protobuf tags of welcomes and tables (fields 1 and 2), which are parsed to keep the replayed hello current."""
+DIGESTS_KEPT = 64
+"""How many of the latest tables a relay remembers, so that a replayed hello can name the one that its host has."""
 REPLY = b"\x1a"
 """Protobuf tag of renewal replies (field 3)."""
 REROUTE = Code.UNAVAILABLE
@@ -296,7 +298,7 @@ class HostStream:
                 is_welcome = self._is_welcomed = True
             elif message.HasField("table"):
                 self._digests[message.table.to_version] = message.table.digest
-                while len(self._digests) > 64:
+                while len(self._digests) > DIGESTS_KEPT:
                     self._digests.pop(next(iter(self._digests)))
         self._send(payload)
         if is_welcome:

@@ -12,6 +12,9 @@ from callboard.core.state.table_view import build_view
 from callboard.protos import convert
 from callboard.protos.generated import host_pb2
 
+DELTAS_KEPT = 64
+"""How many deltas of a namespace a replica keeps. A router that is further behind gets a whole table."""
+
 
 @define(eq=False)
 class _WatchedNamespace:
@@ -51,7 +54,7 @@ class TableStreams:
     def open(self, name: str, namespace: HostNamespace) -> TableStream:
         """Open a stream, which the caller must close."""
         if name not in self._watched:
-            self._watched[name] = _WatchedNamespace(TableFeed(steps_kept=64, view=build_view(namespace)))
+            self._watched[name] = _WatchedNamespace(TableFeed(steps_kept=DELTAS_KEPT, view=build_view(namespace)))
         watched = self._watched[name]
         watched.watchers += 1
         return TableStream(self, name, watched)
@@ -90,7 +93,7 @@ class TableStream:
             pair = (delta.from_version, delta.to_version)
             if pair not in encoded:
                 encoded[pair] = host_pb2.WatchUpdate(table=convert.encode_delta(delta)).SerializeToString()
-                while len(encoded) > 64:
+                while len(encoded) > DELTAS_KEPT:
                     encoded.popitem(last=False)
             messages.append(encoded[pair])
         self.version, self.digest = feed.view.version, feed.view.digest
