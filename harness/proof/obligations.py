@@ -9,7 +9,7 @@ import tla
 import z3
 
 from harness.modelcheck.manifest import Mutant
-from harness.modelcheck.modules import read_whole_text
+from harness.modelcheck.modules import read_used_modules, read_whole_text
 from harness.modelcheck.plan import mutate
 from harness.modelcheck.tlc import check_syntax
 from harness.modelcheck.tools import TlaError
@@ -39,6 +39,7 @@ class Theory:
         variables: The shape of each variable.
         init: The initial predicate.
         step: The next-state action.
+        extensions: The modules that add steps to the proved module, and have their own models and mutants.
     """
 
     path: Path
@@ -49,6 +50,7 @@ class Theory:
     variables: Mapping[str, Shape]
     init: str = "Init"
     step: str = "Next"
+    extensions: tuple[str, ...] = ()
 
 
 @attrs.frozen
@@ -211,4 +213,6 @@ def find_gap_after(theory: Theory, mutant: Mutant) -> str | None:
 
 
 def _read_text(theory: Theory) -> str:
-    return read_whole_text(theory.path)
+    """Return the module and those that it extends, each once even if several others extend it."""
+    extended = read_whole_text(theory.path)  # omits the modules that are only instantiated
+    return "".join(each for each in read_used_modules(theory.path, theory.path.parent).values() if each in extended)

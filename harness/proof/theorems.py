@@ -27,7 +27,7 @@ TLA = Path(__file__).resolve().parents[2] / "tla"
 
 
 def exclusive() -> Theory:
-    """Return the ExclusiveHandoff theory, for any number of incarnations, slots, versions and leaders."""
+    """Return the theory of ExclusiveHandoff with EarlyGrants, for any number of hosts, slots, versions and leaders."""
     incarnation, slot, name, table = map(z3.DeclareSort, ("Incarnation", "Slot", "Name", "Table"))
     number = z3.IntSort()
     nobody = z3.Const("Nobody", incarnation)
@@ -45,8 +45,13 @@ def exclusive() -> Theory:
         table,
         {"members": hosts, "owner": per_slot(one(incarnation)), "since": per_slot(NUMBER)},
     )
+    slot_state = Kind(
+        {"slot": slot, "owner": incarnation, "since": number, "fence": number, "epoch": number},
+        z3.DeclareSort("SlotState"),
+        {"pending": hosts},
+    )
     return Theory(
-        path=TLA / "handoff" / "ExclusiveProof.tla",
+        path=TLA / "handoff" / "EarlyProof.tla",
         lemmas=(
             "TypeOK",
             "Bookkeeping",
@@ -59,6 +64,10 @@ def exclusive() -> Theory:
             "ProposalsAreTrue",
             "OthersAreClear",
             "OneMemberOfEachName",
+            "KnownStatesAreOld",
+            "ReleasesOutliveMoves",
+            "KnownStatesAwaitEarlierOwners",
+            "LateGrantsAreSpent",
         ),
         theorems=("SingleActivation", "PendingCoversGrants", "OneMemberOfEachName"),
         of_steps=("FenceMonotonic", "TableMonotonic"),
@@ -96,7 +105,11 @@ def exclusive() -> Theory:
                 deregistration=Kind({"kind": "deregistration", "from": incarnation}),
                 epoch=Kind({"kind": "epoch", "epoch": number}),
             ),
+            "known": subset(slot_state),
         },
+        init="EarlyInit",
+        step="EarlyNext",
+        extensions=("EarlyGrants",),
     )
 
 
@@ -236,7 +249,7 @@ THEORIES: Mapping[str, Callable[[], Theory]] = {
 def list_mutants(name: str, theory: Theory) -> list[Mutant]:
     """Return the module's mutants that violate a proved property."""
     proved = {*theory.theorems, *theory.of_steps}
-    return [each for each in load_suite(TLA, [name]).mutants if each.killed_by in proved]
+    return [each for each in load_suite(TLA, [name, *theory.extensions]).mutants if each.killed_by in proved]
 
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"]})
@@ -255,7 +268,7 @@ def main(*, names: tuple[str, ...], mutants: bool) -> None:
     chosen = names or tuple(THEORIES)
     solvers = () if names else SOLVERS if mutants else ("z3",)
     try:
-        require_clean(load_suite(TLA, chosen))
+        require_clean(load_suite(TLA, [each for name in chosen for each in (name, *THEORIES[name]().extensions)]))
         dropped = [(name, each) for name in chosen if mutants for each in list_mutants(name, THEORIES[name]())]
         click.echo(f"proving {', '.join(chosen)}", err=True)
         with ProcessPoolExecutor() as pool:
@@ -305,7 +318,9 @@ def explain_gaps(name: str, gaps: Sequence[str]) -> Iterator[str]:
     quick models.
     """
     yield "  TLC is looking for a violation of a guarantee."
-    configs = [each for each in load_suite(TLA, [name]).configs if (each.tier, each.kind) == ("quick", "safety")]
+    theory = THEORIES[name]()
+    suite = load_suite(TLA, [name, *theory.extensions])
+    configs = [each for each in suite.configs if (each.tier, each.kind) == ("quick", "safety")]
     passed = 0
     for config in sorted(configs, key=lambda each: each.generated or 0):
         model = Model(config.name, config.file.with_suffix(".tla"), config.read()).without_lemmas()
@@ -320,7 +335,7 @@ def explain_gaps(name: str, gaps: Sequence[str]) -> Iterator[str]:
             return
         passed += 1
     yield f"  Every guarantee holds in {passed} small models."
-    lemmas = find_lemmas(THEORIES[name]().path, TLA)
+    lemmas = find_lemmas(theory.path, TLA)
     broken = [lemmas[each] for each in dict.fromkeys(gap.split()[0] for gap in gaps) if each in lemmas]
     yield from (wrap("  BROKEN LEMMA: ", each.explain()) for each in broken)
     if not broken:

@@ -9,8 +9,7 @@
 (*                                                                           *)
 (* A deposed leader can hear a release after its successor has moved the     *)
 (* slot again. So a grant may rest on any state that the log has had.        *)
-(* RetainedActors!Serve is the same rule without fencing tokens and          *)
-(* restarts, and is proved for any number of hosts.                          *)
+(* EarlyProof has the lemmas that prove this for any number of hosts.        *)
 EXTENDS ExclusiveHandoff
 
 VARIABLE
@@ -22,6 +21,8 @@ SlotState(s) ==
     [slot |-> s, owner |-> owner[s], since |-> since[s], pending |-> pending[s], fence |-> fence[s], epoch |-> epoch]
 
 Waiting == {SlotState(s) : s \in {x \in Slots : (owner[x] # Nobody /\ pending[x] # {})}}
+
+EarlyInit == Init /\ known = {}
 
 \* Accompanies each step of ExclusiveHandoff.
 \* @actor: everybody
@@ -42,5 +43,5 @@ GrantReleased(k) ==
     /\ msgs' = msgs \cup {Grant(k.slot, k.owner, k.since, k.fence, k.epoch)}
     /\ UNCHANGED <<serverVars, hostVars, over, known>>
 
-EarlyNext == (Next /\ Remember) \/ \E k \in known : GrantReleased(k)
+EarlyNext == (\E k \in known : GrantReleased(k)) \/ (Next /\ Remember)
 =============================================================================

@@ -2,7 +2,7 @@
 (* An inductive invariant that implies SingleActivation for any number of    *)
 (* hosts, slots and versions. `make prove` shows that every step of          *)
 (* ExclusiveHandoff preserves these lemmas, and TLC also checks them in      *)
-(* MCExclusiveHandoff_Lemmas*. See tla/Proofs.md.                            *)
+(* MCExclusiveHandoff_Lemmas*. EarlyProof adds to them. See tla/Proofs.md.   *)
 EXTENDS ExclusiveHandoff
 
 \* The incarnation can never hold a grant again: its process or its last possible lease has ended.

@@ -1,6 +1,6 @@
 ---------------------------- MODULE MCEarlyGrants ----------------------------
 (* Adds early grants to the bounded model of ExclusiveHandoff.               *)
-EXTENDS MCExclusiveHandoff, EarlyGrants
+EXTENDS MCExclusiveHandoff, EarlyProof
 
 MCEarlyNext == (MCNext /\ Remember) \/ \E k \in known : GrantReleased(k)
 

@@ -36,6 +36,7 @@ def test_prover_and_tlc_agree_on_successors() -> None:
     [
         ("ExclusiveHandoff", "pending_forgets_earlier_owners", "EarlierGrantsAreSpent after Upsert"),
         ("ExclusiveHandoff", "closing_counts_as_deregistration", "no declared element kind"),
+        ("ExclusiveHandoff", "early_grant_after_any_release", "EarlierGrantsAreSpent after GrantReleased"),
         ("RetainedActors", "log_forgets_retained_actors", "OthersAreClear after Confirm"),
         ("RetainedActors", "middle_owner_not_pending", "OthersAreClear after Move"),
         ("Leases", "removed_host_can_renew", "AnsweredBeforeTheStamp after SendReply"),
