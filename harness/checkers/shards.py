@@ -16,6 +16,8 @@ from harness.checkers.verdict import CheckResult, Verdict, pass_if_exercised
 
 ACK = "ack"
 """Note of an acknowledged probe, with the fields of `Ack`."""
+UNFENCED = "unfenced"
+"""Note of the first probe that a `service` answered with status 200, but with a `body` that is not a fence."""
 SERVED = "served"
 """Note of a wait until all shards and services serve. `problems` is empty if they did. `is_last` follows the heal."""
 SHOWN_MAX = 4
@@ -31,6 +33,7 @@ OMITTED_RULE = "serve exactly the shards of the last reply, and drop those that 
 FENCE_RULE = "use the fence of the last reply unchanged, and reload a shard whose fence is new"
 HOLDING_RULE = "list a shard in `holding` until its last request has finished"
 LONG_REQUEST_RULE = "at the end of a long request, check the deadline of its own shard, not that of the last reply"
+REFUSAL_RULE = "answer with the fence alone, and refuse a shard that the last reply omits with another status than 200"
 VALIDITY_RULE = "take the deadline from the valid_ms of each reply, even if that is 0"
 
 
@@ -172,14 +175,19 @@ def check_fences_rise(history: History) -> CheckResult:
                 if earlier.fence == first.fence or (earlier.fence > first.fence and earlier.received_ns < first.sent_ns)
             ]
     stats = {"new_fences": sum(len(tenures) - 1 for tenures in shards.values())}
-    if problems:
-        rule = f"the rule that was probably broken: {FENCE_RULE}"
-        return CheckResult("shard_fences", Verdict.INVALID, (*problems[:SHOWN_MAX], rule), stats)
+    # A process that forgets to check for the shard has no fence to show, so `check_one_owner` cannot see it serve.
+    unfenced = [
+        "shard {shard}: {service} answered with status 200 and {body!r}, which is not a fence".format_map(note.fields)
+        for note in history.iter_notes(UNFENCED)
+    ]
+    if found := unfenced or problems:
+        rule = f"the rule that was probably broken: {REFUSAL_RULE if unfenced else FENCE_RULE}"
+        return CheckResult("shard_fences", Verdict.INVALID, (*found[:SHOWN_MAX], rule), stats)
     return pass_if_exercised("shard_fences", "new_fences", stats, "no shard was served by a second owner")
 
 
 def has_violation(history: History) -> bool:
-    """Return whether a shard has had two owners, or a fence that did not rise. No later probe can undo that."""
+    """Return whether a shard has had two owners, or a wrong fence. No later probe can undo that."""
     return any(check(history).verdict is Verdict.INVALID for check in (check_one_owner, check_fences_rise))
 
 

@@ -1,7 +1,7 @@
 """Asks every process of a sharded service for every shard, whether it owns the shard or not.
 
-`GET /probe/SHARD` must return status 200 and the fence if the process may serve the shard now. Anything else is a
-refusal. With `?hold_ms=N`, the process works on the request for N ms before it replies.
+`GET /probe/SHARD` must return status 200 and the fence if the process may serve the shard now. Any other status is
+a refusal. With `?hold_ms=N`, the process works on the request for N ms before it replies.
 
 As soon as one process acknowledges a higher fence, the others are asked for that shard. This finds a former owner that
 serves only a little too long, and one that is frozen has a probe waiting when it wakes.
@@ -21,7 +21,7 @@ from attrs import Factory, define, field
 from callboard.util.text import escape_unprintable
 from harness.checkers.history import Recorder
 from harness.checkers.processes import MS
-from harness.checkers.shards import ACK, SERVED
+from harness.checkers.shards import ACK, SERVED, UNFENCED
 from harness.cluster.processes import Process, wait_until
 
 WATCHED_MAX = 32
@@ -63,6 +63,8 @@ class Prober:
     _served_ns: dict[int | Process, int] = Factory(dict)
     """When the last acknowledged probe of each shard and of each service was sent."""
     _refusals: dict[Process, str] = Factory(dict)
+    _unfenced: set[Process] = Factory(set)
+    """The services that have answered with status 200, but without a fence."""
     _starts: dict[Process, list[int]] = Factory(dict)
 
     @asynccontextmanager
@@ -155,8 +157,12 @@ class Prober:
             self._refusals[service] = f"none ({str(error) or 'timeout'})"
             return False
         if response.status != 200 or not (fence := FENCE.fullmatch(body)):
-            hint = ", which is not a fence" * (response.status == 200)
-            self._refusals[service] = f"{response.status} {body[:80].decode(errors='replace').strip()!r}{hint}"
+            text, has_served = body[:80].decode(errors="replace").strip(), response.status == 200
+            self._refusals[service] = f"{response.status} {text!r}" + ", which is not a fence" * has_served
+            # A kill can cut off a body that has no Content-Length.
+            if has_served and service.exit_code is None and service not in self._unfenced:
+                self._unfenced.add(service)
+                self.recorder.note(UNFENCED, shard=shard, service=service.name, body=text)
             return False
         if service.started_ns not in (starts := self._starts.setdefault(service, [])):
             starts.append(service.started_ns)

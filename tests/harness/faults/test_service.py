@@ -11,7 +11,8 @@ from aiohttp.test_utils import RawTestServer
 from attrs import evolve
 
 from harness.checkers.history import Recorder
-from harness.checkers.shards import check_served, find_overlaps, list_acks
+from harness.checkers.shards import check_fences_rise, check_served, find_overlaps, list_acks
+from harness.checkers.verdict import Verdict
 from harness.cluster.agents import ServiceProcess
 from harness.cluster.processes import HOST, PortLease, Process, wait_until
 from harness.faults.scenarios import SCENARIOS, on
@@ -81,6 +82,41 @@ async def test_a_former_owner_is_asked_as_soon_as_the_next_one_has_answered(tmp_
             fences[second.port] = "2"
             assert await prober.probe(new, 0)
             await wait_until(lambda: bool(find_overlaps(list_acks(recorder.history()))), what="the overlap")
+
+
+@pytest.mark.parametrize(("status", "body"), [(200, ""), (200, "undefined"), (421, "")])
+async def test_status_200_for_a_shard_that_a_process_lacks_is_no_refusal(
+    status: int, body: str, tmp_path: Path
+) -> None:
+    async def answer(request: web.BaseRequest) -> web.Response:
+        return web.Response(text="1") if request.path == "/probe/0" else web.Response(status=status, text=body)
+
+    service, recorder = Process("s1", [], tmp_path), Recorder()
+    async with RawTestServer(answer) as server:
+        prober = Prober({service: f"{HOST}:{server.port}"}, 2, recorder, Random(1))
+        async with prober.keep_probing():
+            assert [await prober.probe(service, shard) for shard in (0, 1, 1)] == [True, False, False]
+    result = check_fences_rise(recorder.history())
+    if status == 200:
+        assert result.verdict is Verdict.INVALID
+        assert result.explanation[:-1] == (f"shard 1: s1 answered with status 200 and {body!r}, which is not a fence",)
+    else:
+        assert result.verdict is Verdict.NOT_EXERCISED
+
+
+@pytest.mark.process
+async def test_a_reply_that_a_kill_has_cut_off_is_a_refusal(tmp_path: Path) -> None:
+    async def answer(_: web.BaseRequest) -> web.Response:
+        service.kill()
+        return web.Response()
+
+    service, recorder = Process("s1", ["/bin/sleep", "600"], tmp_path / "log"), Recorder()
+    async with RawTestServer(answer) as server:
+        service.start()
+        prober = Prober({service: f"{HOST}:{server.port}"}, 1, recorder, Random(1))
+        async with prober.keep_probing():
+            assert not await prober.probe(service, 0)
+    assert check_fences_rise(recorder.history()).verdict is Verdict.NOT_EXERCISED
 
 
 @pytest.mark.slow
