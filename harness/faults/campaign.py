@@ -4,7 +4,7 @@ import argparse
 import json
 import re
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain, zip_longest
 from math import ceil, isinf
 from pathlib import Path
@@ -19,6 +19,7 @@ from callboard.core.durations import parse_duration_ms
 from harness.checkers import porcupine
 from harness.faults.generator import COVERING_SEEDS, DURATION_S, draw
 from harness.faults.report.run import PAGE, list_settings
+from harness.faults.report.terminal import WIDTH
 from harness.faults.runner import RESULTS, SCHEDULE, RunReport, Say, run
 from harness.faults.scenarios import CONTROLS, SCENARIOS
 from harness.faults.schedules import Schedule, format_replay_command, load
@@ -140,11 +141,16 @@ def describe_campaign(summary: Mapping[str, Any]) -> Iterator[str]:
 
 def explain_failure(directory: Path, results: Mapping[str, Any]) -> str:
     """Return a run's failure message, with the report path and the replay command."""
-    lines = [*(line[:LINE_MAX] for line in "; ".join(results["problems"]).splitlines()), f"see {directory / PAGE}"]
+
+    def fold(texts: Iterable[str], indent: str = "") -> Iterator[str]:
+        for text in texts:
+            yield from wrap(text[:LINE_MAX], WIDTH, initial_indent=indent, subsequent_indent=f"{indent}  ")
+
+    lines = [*fold("; ".join(results["problems"]).splitlines()), f"see {directory / PAGE}"]
     for result in results["results"]:
         if result["verdict"] == "invalid" or result["checker"] in results["problems"]:
             lines.append(f"{result['checker']} is {result['verdict']}:")
-            lines += (f"  {line[:LINE_MAX]}" for line in result["explanation"][:LINES_MAX])
+            lines += fold(result["explanation"][:LINES_MAX], "  ")
     return "\n".join([*lines, f"again: {format_replay_command(directory / SCHEDULE)}"])
 
 

@@ -12,6 +12,7 @@ import re
 import time
 from collections.abc import AsyncIterator, Iterable, Mapping
 from contextlib import asynccontextmanager, suppress
+from itertools import groupby
 from random import Random
 from typing import Any
 
@@ -102,7 +103,8 @@ class Prober:
         """Wait until each service has served, and each watched shard; with `is_last`, each other shard too.
 
         Raises:
-            UnservedError: They have not done so within `deadline_s`, or a service has exited.
+            UnservedError: They have not done so within `deadline_s`, a service has exited, or the first answers
+                with status 200 had no fence.
         """
         since_ns, shards = time.monotonic_ns(), range(self.shards) if is_last else self._watched
 
@@ -110,6 +112,8 @@ class Prober:
             return [each for each in candidates if not self.has_served(each, since_ns)]
 
         async def is_decided() -> bool:
+            if self._unfenced and not self._served_ns:  # waiting would only bury the cause under later refusals
+                raise UnservedError("the service answered a probe with status 200, but without a fence")
             for shard in set(list_unserved(shards)).difference(self._watched):
                 await asyncio.gather(*(self.probe(service, shard) for service in self.addresses))
             return not all(each.alive for each in services) or all(self.has_served(each, since_ns) for each in expected)
@@ -135,7 +139,8 @@ class Prober:
             )
         else:
             return []  # the wait has ended early, because another service has exited
-        return [text, *map(escape_unprintable, service.log_tail().splitlines()[-3:])]
+        lines = [line for line, _ in groupby(service.log_tail().splitlines())]  # a failing poll repeats its message
+        return [text, *map(escape_unprintable, lines[-3:])]
 
     def _start_probes(self, tasks: Tasks, hold_ms: int) -> None:
         async def repeat(service: Process, shard: int) -> None:
@@ -153,6 +158,10 @@ class Prober:
         try:
             async with self._session.get(url, allow_redirects=False) as response:
                 body = await response.read()
+        except aiohttp.ClientConnectorError:
+            address = self.addresses[service]
+            self._refusals[service] = f"none, because it does not listen on 127.0.0.1:$PORT, which is {address}"
+            return False
         except (aiohttp.ClientError, TimeoutError) as error:
             self._refusals[service] = f"none ({str(error) or 'timeout'})"
             return False

@@ -1,6 +1,5 @@
 """The HTML report of a run."""
 
-import shlex
 from collections.abc import Collection, Iterator
 from html import escape
 from pathlib import Path
@@ -30,7 +29,7 @@ from harness.faults.report.timeline import render_timeline
 from harness.faults.report.versions import plot_versions
 from harness.faults.report.view import View
 from harness.faults.samples import SAMPLED_IDS
-from harness.faults.schedules import SHORT, format_replay_command
+from harness.faults.schedules import SHORT, format_command, format_replay_command
 from harness.faults.verdicts import HEADLINE, MEANING, SHARD_CHECKERS
 
 PAGE = "report.html"
@@ -255,7 +254,7 @@ def _render_files(directory: Path) -> str:
         "# replay the faults",
         format_replay_command(directory / "schedule.json"),
         "# recheck the history",
-        f".venv/bin/python -m harness.faults {shlex.quote(str(directory))}",
+        format_command("harness.faults", directory.absolute()),
     ]
     links = []
     for path in sorted(path for path in directory.rglob("*") if path.is_file() and path.suffix in SHOWN_FILES):

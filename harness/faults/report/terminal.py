@@ -33,7 +33,7 @@ def describe_run(run: Path) -> Iterator[str]:
         yield from wrap(describe_evidence(each), WIDTH, initial_indent=INDENT, subsequent_indent=INDENT)
     yield ""
     yield from draw_timeline(view := View(history))
-    yield from ("", "Faults and evidence:")
+    yield from ("", "Faults and evidence:" if view.history.faults else "No fault was injected.")
     for fault in view.faults():
         proof = fault.effect or (f"NO PROOF: {fault.problem}" if fault.problem else "it found no target")
         text = f"{view.to_seconds(fault.begun_ns):4.0f} s  {fault.kind} {fault.target}: {proof}"

@@ -109,7 +109,7 @@ def test_saved_runs_are_checked_again_and_explained(tmp_path: Path, capsys: pyte
     assert output.startswith(f"{tmp_path / 'bad'}: failed: ")
     assert "tables is not exercised:\n  " in output, "a checker without input must be reported"
     assert output.count("a turn started with a stale fencing token") == 1
-    assert f"again: .venv/bin/python -m pytest tests/faults/test_live.py -m live --fault-schedule {tmp_path}" in output
+    assert f"tests/faults/test_live.py -m live -qs --fault-schedule {tmp_path}" in output
     assert max(map(float, re.findall(r"\d+\.\d{3}\b", output))) < 1000, "milliseconds since the run began"
     summary = summarize(tmp_path)
     assert format_stat(summary["faults"]) == "pause (2)"

@@ -1,7 +1,8 @@
 """Tests how the fault suite takes a user's service. tests/faults/test_smoke.py runs one."""
 
 import os
-import sys
+import shlex
+import subprocess
 from pathlib import Path
 from random import Random
 
@@ -15,8 +16,9 @@ from harness.checkers.shards import check_fences_rise, check_served, find_overla
 from harness.checkers.verdict import Verdict
 from harness.cluster.agents import ServiceProcess
 from harness.cluster.processes import HOST, PortLease, Process, wait_until
+from harness.faults.campaign import explain_failure
 from harness.faults.scenarios import SCENARIOS, on
-from harness.faults.schedules import Schedule
+from harness.faults.schedules import Schedule, format_replay_command
 from harness.faults.service.controls import MISTAKES, write_broken_counter
 from harness.faults.service.scenarios import DEFAULT, then
 from harness.faults.service.setup import add_service
@@ -133,22 +135,55 @@ async def test_signals_reach_the_children_of_a_service(tmp_path: Path) -> None:
         service.kill()
 
 
+async def test_a_quoted_fence_ends_the_wait_and_is_not_reported_as_a_refusal(tmp_path: Path) -> None:
+    async def answer(request: web.BaseRequest) -> web.Response:
+        return web.Response(text='"7"') if request.path == "/probe/0" else web.Response(status=421)
+
+    service, recorder = Process("s1", [], tmp_path), Recorder()
+    async with RawTestServer(answer) as server:
+        prober = Prober({service: f"{HOST}:{server.port}"}, 2, recorder, Random(1))
+        async with prober.keep_probing():
+            assert [await prober.probe(service, shard) for shard in (0, 1)] == [False, False]
+            with pytest.raises(UnservedError, match="without a fence"):
+                await prober.wait_served(3600)
+    assert '"7"' in check_fences_rise(recorder.history()).explanation[0]
+    assert check_served(recorder.history()).verdict is Verdict.NOT_EXERCISED
+
+
 @pytest.mark.slow
 @pytest.mark.process
-async def test_a_service_that_answers_without_a_fence_is_told_so(tmp_path: Path) -> None:
+async def test_a_service_on_another_port_is_told_where_to_listen(tmp_path: Path) -> None:
     lease, recorder = PortLease(1), Recorder()
-    (tmp_path / "probe").mkdir()
-    (tmp_path / "probe" / "0").write_text("yes")
-    command = [sys.executable, "-m", "http.server", "-b", HOST, "-d", str(tmp_path), str(lease.ports[0])]
-    service = Process("s1", command, tmp_path / "log")
+    service = Process("s1", ["sh", "-c", "echo on 8080; yes no agent | head -5; exec sleep 600"], tmp_path / "log")
     prober = Prober({service: f"{HOST}:{lease.ports[0]}"}, 1, recorder, Random(1))
     service.start()
     try:
+        await wait_until(lambda: service.log_path.read_text().count("no agent") == 5, what="its output")
         async with prober.keep_probing():
-            await wait_until(lambda: service.log_path.read_text().count("GET /probe/0") > 1, what="two probes")
+            assert not await prober.probe(service, 0)
             with pytest.raises(UnservedError):
-                await prober.wait_served(0.1)
+                await prober.wait_served(0.01)
     finally:
         service.kill()
         lease.release()
-    assert "200 'yes', which is not a fence" in check_served(recorder.history()).explanation[0]
+    finding = check_served(recorder.history()).explanation
+    assert finding[0].endswith(f"does not listen on 127.0.0.1:$PORT, which is {HOST}:{lease.ports[0]}")
+    assert [line.partition("| ")[2] for line in finding[1:-1]] == ["on 8080", "no agent"]
+
+
+def test_the_replay_command_works_in_the_users_directory_and_keeps_the_ports(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(PortLease, "candidates", range(24_000, 24_200))
+    words = shlex.split(format_replay_command(Path("my run.json")))
+    assert words[-4:] == ["--fault-ports", "24000-24199", "--fault-schedule", str(tmp_path / "my run.json")]
+    subprocess.run([*words[:3], "test", "-f", words[words.index("pytest") + 1]], check=True)
+
+
+def test_a_failure_is_explained_in_80_columns() -> None:
+    long = "a probe was sent " * 10
+    results = {"problems": [long], "results": [{"checker": "shard_owner", "verdict": "invalid", "explanation": [long]}]}
+    *lines, _command = explain_failure(Path("/run"), results).splitlines()
+    assert max(map(len, lines)) <= 80
+    assert "".join(lines).count("probe") == 20
