@@ -4,6 +4,7 @@ from collections.abc import Callable
 from typing import NamedTuple, cast
 
 from callboard.host import ActorKey, StateStore
+from callboard.host.runtime.reminders import steady_clock
 from callboard.host.stores.base import ALARM, EntryStore
 from callboard.host.stores.entries import EntryRange
 from callboard.host.stores.rows.delayed import PARKED, SCHEDULED, decode_entry
@@ -19,6 +20,8 @@ class _Waiting(NamedTuple):
     delay_ms: int
     due_ms: int
     stored_ms: int
+    was_ahead: bool
+    """No later clock is ahead of the one that has counted its delay."""
 
 
 class DelayAudit:
@@ -27,23 +30,25 @@ class DelayAudit:
     Attributes:
         waiting: By their numbers, those that are stored and have yet to take effect, in the order of their sending.
         slack_ms: How early they may be, because a host may have followed a step of its clock.
+        is_at_peak: No host's clock will be further ahead than all of them are now.
     """
 
     def __init__(self, report: Callable[[str, str], None], plan: Plan) -> None:
         self._report, self._has_steps = report, bool(plan.clock_steps)
         self.slack_ms = 0
+        self.is_at_peak = False
         self.waiting: dict[int, _Waiting] = {}
-        self._due_ms: dict[tuple[int, int], int] = {}
-        """By the number of a message and the run of its sender's method, because only one run is stored."""
+        self._sent: dict[tuple[int, int], tuple[int, bool]] = {}
+        """The due time and `is_at_peak`, by the number of a message and the run of its sender's method."""
 
     def record_sending(self, message: Request, run: int, now_ms: int) -> None:
         if message.delay_ms is not None:
-            self._due_ms[message.number, run] = now_ms + message.delay_ms
+            self._sent[message.number, run] = now_ms + message.delay_ms, self.is_at_peak
 
     def record_storing(self, sender: Request, message: Request, run: int, now_ms: int) -> None:
         pair = sender.journal, message.journal
-        due_ms = self._due_ms[message.number, run]
-        self.waiting[message.number] = _Waiting(message.kind, pair, message.delay_ms or 0, due_ms, now_ms)
+        due_ms, was_ahead = self._sent[message.number, run]
+        self.waiting[message.number] = _Waiting(message.kind, pair, message.delay_ms or 0, due_ms, now_ms, was_ahead)
 
     def record_deletion(self, journal: int) -> None:
         """A journal's reminders end with it, but its messages do not."""
@@ -53,7 +58,7 @@ class DelayAudit:
 
     async def check_alarm(self, store: StateStore, sender: ActorKey, version: int) -> None:
         """Require an alarm for the stored messages, although a later commit might repair it before one is late."""
-        if not self._due_ms:
+        if not self._sent:
             return
         alarm = await store.load_reminder(sender, ALARM, fence=0)
         for keys in (SCHEDULED, PARKED):
@@ -66,7 +71,12 @@ class DelayAudit:
                     self._report("AlarmIsInTime", f"the alarm of {sender} is {alarm.due_at_ms - due_ms} ms too late")
 
     def check_run(self, number: int, now_ms: int) -> None:
-        if (own := self.waiting.get(number)) and (early_ms := own.due_ms - now_ms) > ROUNDING_MS + self.slack_ms:
+        if (own := self.waiting.get(number)) is None:
+            return
+        slack_ms = self.slack_ms
+        if own.was_ahead and own.kind is Kind.MESSAGE:  # it is never early by its sender's clock, unlike a reminder
+            slack_ms = min(slack_ms, steady_clock.STEP_MS)
+        if (early_ms := own.due_ms - now_ms) > ROUNDING_MS + slack_ms:
             rule = "DelayedAreNeverEarly" if own.kind is Kind.MESSAGE else "RemindersFire"
             self._report(rule, f"{own.kind} {number} runs {early_ms} ms before it is due")
 

@@ -16,7 +16,20 @@ from callboard.host.stores.rows import receipts
 from callboard.testing.fault_mix import CLIENT
 from tests.properties.limits import draw_around, read_limits
 from tests.properties.limits.runtime import CAPACITIES, TRAFFIC
-from tests.properties.traffic.plans import HOUR_MS, MINUTE_MS, SECOND_MS, Event, Kind, Plan, Request, Trouble, Wave
+from tests.properties.traffic.plans import (
+    CALLS,
+    HOSTS,
+    HOUR_MS,
+    MINUTE_MS,
+    SECOND_MS,
+    Event,
+    Kind,
+    Plan,
+    Request,
+    Trouble,
+    Wave,
+)
+from tests.properties.traffic.variants import vary_plan
 
 ENTRY_KEYS = "abcd"
 """So few that neighboring turns often change or read the same entry."""
@@ -25,7 +38,6 @@ CROWD_MAX = 32
 CALLERS_MAX = 10
 REQUESTS_MAX = 80
 """Once a plan has this many requests, its calls send nothing more. Several small plans find more than a large one."""
-CALLS = (Kind.PLAIN, Kind.GENERATED_KEY, Kind.OWN_KEY)
 
 
 @frozen(kw_only=True)
@@ -248,13 +260,14 @@ class _Generator:
         while len(waves) < 3 and sum(len(each.requests) for each in waves) < CROWD_MAX and random.random() < 0.7:
             waves.append(self._draw_wave(events, is_first=False))
         if random.random() < self.aim.steps:
-            stepped = random.choice([("host-1", "host-2"), ("host-1", "host-2", CLIENT), ("host-1",), ("host-2",)])
+            stepped = random.choice([HOSTS, (*HOSTS, CLIENT), HOSTS[:1], HOSTS[1:]])
             plan = evolve(plan, clock_steps=tuple(self._draw_clock_steps()), stepped=stepped)
         if self.has_expiries:
             until_sweep_ms = 2 * min(receipts.GRACE_MS, plan.idle_timeout_ms)
             waves[-1] = evolve(waves[-1], pause_ms=max(waves[-1].pause_ms, until_sweep_ms))
             plan = evolve(plan, awaits_expiry=not plan.clock_steps and random.random() < 0.3)
-        return evolve(plan, waves=tuple(waves))
+        is_short = not self.has_expiries and self.longest_ms <= 10 * SECOND_MS
+        return vary_plan(evolve(plan, waves=tuple(waves)), is_short=is_short)
 
 
 def draw_bursts(random: Random) -> Plan:

@@ -58,6 +58,8 @@ def case(search: str, bug: str, rule: str, first: int = 0) -> object:
         case("bursts", "rejection_fails_all_that_share_it", "NoUnexpectedErrors", 54),
         case("bursts", "turns_reply_before_commit", "SeenIsStored"),
         case("bursts", "shared_commit_reorders_messages", "MessagesApplyOnce", 151),
+        case("bursts", "writes_ignore_fencing_token", "FenceMonotonic", 36),
+        case("bursts", "periods_count_from_the_delivery", "RemindersFire", 9),
         case("messages", "message_rows_sort_as_text", "MessagesApplyOnce", 12),
         case("messages", "messages_cannot_send_messages", "MessagesArrive", 62),
         case("messages", "full_pages_end_the_alarm", "AlarmIsInTime", 2),

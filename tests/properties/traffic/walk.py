@@ -4,7 +4,7 @@ import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from itertools import batched
+from itertools import batched, count
 from random import Random
 from typing import Any, cast
 
@@ -12,9 +12,20 @@ import msgspec
 from attrs import evolve
 
 from callboard.core.state.slot_records import HandoffSettings
-from callboard.host import ActorKey, CallError, Commit, MemoryStore, ReminderSettings, StateStore, cleaner
+from callboard.host import (
+    ActorKey,
+    CallError,
+    Commit,
+    MemoryStore,
+    ReminderSettings,
+    StaleFenceError,
+    StateStore,
+    StoreError,
+    StoreUnavailableError,
+    cleaner,
+)
 from callboard.host.runtime.reminders import steady_clock
-from callboard.host.stores.base import ALARM, is_message
+from callboard.host.stores.base import ALARM, Stored, is_message
 from callboard.host.stores.rows import receipts
 from callboard.host.stores.rows.messages import decode_row
 from callboard.host.stores.scan import list_actor_reminders
@@ -27,6 +38,7 @@ from tests.properties.limits import draw_limits, use_limits
 from tests.properties.reference.faulty_link import FaultyLink
 from tests.properties.reference.ledger import SLOT_BITS, choose_id
 from tests.properties.traffic.audit import KEYED, Audit, read_time_ms
+from tests.properties.traffic.jobs import JOB
 from tests.properties.traffic.journal import build_journals
 from tests.properties.traffic.plans import MINUTE_MS, TYPES, Event, Kind, Plan, Request, Wave, remove_requests
 
@@ -34,20 +46,44 @@ SEEDS_MAX = 300
 REPEAT_TIMEOUT_MS = 30_000
 DELIVERY_MS = 15 * MINUTE_MS
 """How long stored work may make no progress once it is due. A crash of a receiver's host can add four minutes."""
+COMMIT_WAIT_MS = 2_000
+"""How long an event waits for a commit to hold."""
 HOST_WAIT_MS = 3 * MINUTE_MS
 """How long a wave waits for a host to use the store."""
 
 
 class _Link(FaultyLink):
-    """Also slows down commits, and reports each request and each cleanup."""
+    """Also slows down commits, diverts or rejects some, and reports each request and each cleanup."""
 
     commit_s: float
     was_used: asyncio.Event
     on_cleanup: Callable[[], Awaitable[None]]
 
+    def __init__(self, store: StateStore) -> None:
+        super().__init__(store)
+        self.fences: dict[ActorKey, int] = {}
+        """The highest token with which each actor has been loaded."""
+        self.was_loaded = asyncio.Event()
+        self.catchers: dict[ActorKey, Callable[[Commit], Awaitable[int]]] = {}
+        """Each gets the next commit of an actor, instead of the store."""
+
+    async def load(self, key: ActorKey, fence: int) -> Stored:
+        stored = await super().load(key, fence)
+        self.fences[key] = max(fence, self.fences.get(key, 0))
+        self.was_loaded.set()
+        return stored
+
+    async def commit(self, commit: Commit) -> int:
+        return await self.catchers.pop(commit.key, super().commit)(commit)
+
     async def forget_unused(self, namespace: str, **options: int) -> None:
         await cast("Any", self.store).forget_unused(namespace, **options)
         await self.on_cleanup()
+
+    async def _inject[Result](self, fault: str, access: Callable[[], Awaitable[Result]]) -> Result:
+        if fault == "stale":
+            raise StaleFenceError(fault)
+        return await super()._inject(fault, access)
 
     async def _travel(self) -> None:
         self.was_used.set()
@@ -104,6 +140,9 @@ class Run:
 
     async def run(self) -> None:
         async with self.cluster, self.tasks:
+            if self.plan.begins_forgotten and not isinstance(self.link.store, MemoryStore):
+                await self.read_journals()
+                await self.cleanup(self.keys[0], 0)
             self.link.other_faults = list(self.plan.read_faults)
             callers = [self.tasks.create_task(self.step_clocks())]
             for wave in self.plan.waves:
@@ -112,6 +151,17 @@ class Run:
             if not self.audit.violations:
                 await self.finish()
             self.is_over = True
+        if self.audit.jobs.stored:
+            await self.remove_jobs()
+
+    async def remove_jobs(self) -> None:
+        """Keep the jobs from running in the later plans that share the store, which the cluster has closed."""
+        store = self.link.store
+        await store.open()
+        for key in self.audit.jobs.stored:
+            if job := await store.load_reminder(key, JOB, fence=0):
+                await store.delete_reminder(key, JOB, fence=0, token=job.token)
+        await store.close()
 
     async def run_wave(self, wave: Wave) -> list[asyncio.Task[None]]:
         if wave.awaits_host:
@@ -132,6 +182,7 @@ class Run:
         """End the faults, and check that stored work is done, that each journal serves, and that receipts expire."""
         audit = self.audit
         self.commit_faults, self.link.other_faults = ("none",), []
+        audit.jobs.awaited = set(audit.jobs.stored)
         for _ in range(3):  # methods may still crash their hosts, and their messages may still fill a mailbox
             error = await self.read_journals()  # this also settles a commit whose outcome is unknown
             await self.wait_for_deliveries()
@@ -159,10 +210,12 @@ class Run:
 
     async def wait_for_deliveries(self) -> None:
         audit, began_ms, wait_ms = self.audit, read_time_ms(), 100
-        while audit.list_waiting():
+        # The work that a fast clock has set is found once that is corrected. Each move would restart its delay.
+        skew_ms = 0 if self.plan.has_one_step_ahead and self.plan.is_calm else self.plan.skew_ms
+        while audit.list_waiting() or audit.jobs.awaited:
             last_ms = max(began_ms, audit.progress_ms, *(each.due_ms for each in audit.delays.waiting.values()))
             backoff_ms = ReminderSettings().compute_crash_backoff_ms(self.lost_hosts)
-            if read_time_ms() > last_ms + DELIVERY_MS + self.plan.skew_ms + 2 * backoff_ms:
+            if read_time_ms() > last_ms + DELIVERY_MS + skew_ms + 2 * backoff_ms:
                 return
             await self.cluster.advance(wait_ms := wait_ms * 3 // 2)
 
@@ -220,6 +273,7 @@ class Run:
         for self.offset_ms, lasts_ms in (*steps, (0, 0)):
             if self.offset_ms:
                 self.audit.exercised["clock steps"] += 1
+                self.audit.delays.is_at_peak = self.plan.has_one_step_ahead
                 # Reminders also follow a step that has lasted as long as their host had run before it.
                 is_brief = lasts_ms < min(steady_clock.JUMP_DELAY_MS, steps[0][1]) and not self.has_restarted
                 if not is_brief or abs(self.offset_ms) <= steady_clock.STEP_MS:
@@ -264,8 +318,51 @@ class Run:
         async with self.disturbing:
             await self.cluster.until(self.cluster.settled)
             journal = self.audit.journals[self.random.choice([0, *(each.journal for each in wave.requests)])]
+            if wave.holds_commit:
+                await self.hold_commit(journal)
             await getattr(self, wave.event)(journal, wave.event_lasts_ms)
             self.audit.exercised[wave.event.replace("_", " ")] += 1
+
+    async def hold_commit(self, journal: ActorKey) -> None:
+        """Wait a while for a journal's next commit, and keep it on its way even if its host gives it up."""
+        caught = asyncio.Event()
+
+        async def catch(commit: Commit) -> int:
+            caught.set()
+            outcome = await asyncio.shield(self.tasks.create_task(self.deliver_stale(commit)))
+            if isinstance(outcome, StoreError):
+                raise outcome
+            return outcome
+
+        self.link.catchers[journal] = catch
+        with suppress(TimeoutError):
+            await asyncio.wait_for(caught.wait(), COMMIT_WAIT_MS / 1000)
+        self.link.catchers.pop(journal, None)
+
+    async def deliver_stale(self, commit: Commit) -> int | StoreError:
+        """Send a commit once a newer owner has loaded its journal, or lose it if none does."""
+
+        async def read_after_failover() -> None:
+            await asyncio.sleep(2 * self.plan.lease_ms / 1000)
+            await self.read_journals()
+
+        link = self.link
+        reading = self.tasks.create_task(read_after_failover())
+        try:
+            async with asyncio.timeout(2.5 * self.plan.lease_ms / 1000):
+                while link.fences.get(commit.key, 0) <= commit.fence:
+                    link.was_loaded.clear()
+                    await link.was_loaded.wait()
+            self.audit.exercised["stale commits"] += 1
+            version = await link.commit(commit)
+        except TimeoutError:
+            return StoreUnavailableError("request lost")
+        except StoreError as error:
+            return error
+        finally:
+            reading.cancel()
+        self.audit.report("FenceMonotonic", f"a commit of {commit.key} is accepted after a newer owner's load")
+        return version
 
     def find_owner(self, journal: ActorKey) -> str:
         return self.cluster.owner(self.classes[journal.actor_type], journal.actor_id)
@@ -329,9 +426,24 @@ class Run:
             await store.delete_reminder(journal, row.name, fence=0, token=row.token)
             self.audit.record_drop(msgspec.msgpack.decode(decode_row(row).arguments)["number"])
 
-    async def cleanup(self, _journal: ActorKey, _lasts_ms: int) -> None:
+    async def cleanup(self, journal: ActorKey, _lasts_ms: int) -> None:
         """Clean up beside the running turns. The SQL stores also forget every actor that has nothing stored."""
+        if journal in self.link.fences and not isinstance(self.link.store, MemoryStore):
+            await self.add_unused_neighbor(journal)
         await self.link.forget_unused(NAMESPACE, after_ms=0, expired_by_ms=self.cluster.clock.wall_ms())
+
+    async def add_unused_neighbor(self, journal: ActorKey) -> None:
+        """Leave an empty row at an unused journal's position, so that the journal inherits another version from it."""
+        store, fence = self.link.store, self.link.fences[journal]
+        if (own := await store.load(journal, 0)).value is not None:
+            return
+        keys = (evolve(journal, actor_id=f"neighbor-{number}") for number in count())
+        neighbor = next(key for key in keys if key.position == journal.position)
+        with suppress(StoreError):  # the token may be stale
+            version = (await store.load(neighbor, fence)).version
+            while version <= own.version:
+                version = await store.commit(Commit(neighbor, expected_version=version, fence=fence))
+            self.audit.exercised["forgotten neighbors"] += 1
 
 
 def run_plan(plan: Plan, store: StateStore | None = None) -> Audit:
