@@ -10,6 +10,7 @@ from harness.seeded_bugs import BUGS, inject_bug
 from tests.properties.together.plans import (
     Deposit,
     Event,
+    Hook,
     Keying,
     Origin,
     Plan,
@@ -65,6 +66,11 @@ SUSPECTS: dict[str, tuple[str, Suspect]] = {
         lambda plan, each: is_stalled_by_exception(plan, each) and each.is_relayed,
     ),
     "reads_show_generated_defaults": ("SeenIsStored", lambda plan, _: plan.events == {Event.NOTHING}),
+    "hooks_create_actors_for_reads": ("RefusedTurnsLeaveNothing", lambda plan, _: plan.steps[0].hook is Hook.TIMER),
+    "tasks_of_hooks_create_actors_for_reads": (
+        "RefusedTurnsLeaveNothing",
+        lambda plan, _: plan.steps[0].hook is Hook.LEFTOVER_CALL,
+    ),
     "delayed_messages_revive_their_sender": ("DeletionIsFinal", lambda plan, _: plan.events == {Event.NOTHING}),
     "deliveries_call_without_a_key": (
         "CallsApplyOnce",
