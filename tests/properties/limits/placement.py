@@ -213,4 +213,6 @@ GROUPS = (*_ENGINES, *_CORE, _SERVICE)
 RELATIONS = (
     # Otherwise a process that repeats its hello only once could not take over its name.
     ("core.hosts.streams.TAKEOVER_AFTER_MS", "core.hosts.host.HELLO_REPEAT_MS"),
+    # Otherwise a drained host would return before its first probation has ended.
+    ("core.hosts.auto_drain.RECOVERY_PERIODS", "core.hosts.auto_drain.RESET_PERIODS"),
 )
