@@ -9,6 +9,7 @@ from callboard.core.hosts.views import THE_LEADER, LeaseState, PendingHandoff, P
 from callboard.core.state.commands import CommitHostBatch
 from callboard.core.state.slot_records import SlotGrants, SlotTable, StoreOwnership
 from tests.support.leader_driver import (
+    GAP_MS,
     NAME,
     SETTINGS,
     SLOT_BITS,
@@ -29,7 +30,7 @@ OVERDUE_MS = overdue_after_ms(SETTINGS)
 def test_handoff_view_lists_awaited_owners() -> None:
     driver, first, second = set_up_two_hosts()
     since = driver.namespace.version.wire
-    waited_from_ms = driver.now_ms
+    waited_from_ms = driver.now_ms - GAP_MS
     heard_ms = START_MS + TICK_MS
     now_ms = driver.now_ms + 30
     found = driver.protocol.views.list_handoffs(now_ms)
@@ -56,7 +57,7 @@ def test_handoff_view_lists_awaited_owners() -> None:
 
 def test_handoff_view_shows_remaining_lease_wait() -> None:
     driver, first, _ = set_up_two_hosts()
-    over_ms = driver.now_ms - TICK_MS + SETTINGS.wait_ms()
+    over_ms = driver.now_ms - GAP_MS - TICK_MS + SETTINGS.wait_ms()
     driver.remove(first)
     for now_ms, remaining_ms in ((over_ms - 5, 5), (over_ms + 5, 0)):
         found = driver.protocol.views.list_handoffs(now_ms)
