@@ -160,6 +160,7 @@ def test_table_cell_must_name_existing_test(cell: str) -> None:
     assert not names_tests(cell)
 
 
+@pytest.mark.slow
 def test_dangling_references_are_found() -> None:
     undefined = "Nobody" + "Knows"  # split, because every word in this file counts as an existing name
     text = f"[a](gone.md), `python -m harness.gone`, `make nothing`, `{undefined}`, `make test`, `HandoffSettings`"

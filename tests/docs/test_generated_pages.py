@@ -41,6 +41,7 @@ def test_the_api_reference_describes_every_public_name() -> None:
     assert not re.search(r"NOTHING| at 0x|^[A-Z]\w+:\n {4}", page, re.MULTILINE), "a default or a section is raw"
 
 
+@pytest.mark.slow
 def test_an_outdated_page_fails_the_check(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(references, "GUIDE", tmp_path)
     runner = CliRunner()

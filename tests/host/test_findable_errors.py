@@ -62,6 +62,7 @@ class Job(Actor):
 
 
 @pytest.mark.parametrize("place", PLACES)
+@pytest.mark.slow
 async def test_frequent_error_does_not_hide_a_rare_one(place: str, caplog: pytest.LogCaptureFixture) -> None:
     async with ActorTestCluster([Job], hosts=1) as cluster:
         for number in range(RECORDS_PER_MINUTE + 5):

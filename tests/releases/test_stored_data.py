@@ -52,7 +52,8 @@ RELEASES = ["1.0.0", "1.1.0", "1.1.1", "2.0.0", "3.0.0"]
 LIMITS = RuntimeLimits(reminders=ReminderSettings(retry_max_ms=1_000))
 """A message that has been parked since its release would otherwise be looked at only once a minute."""
 SETTINGS = HostSettings(calls=CallSettings(timeout_ms=120_000), limits=LIMITS)
-pytestmark = [pytest.mark.process, pytest.mark.parametrize("version", RELEASES)]
+CASES = [*(pytest.param(each, marks=pytest.mark.slow) for each in RELEASES[:-1]), RELEASES[-1]]
+pytestmark = [pytest.mark.process, pytest.mark.parametrize("version", CASES)]
 
 
 @pytest.fixture

@@ -33,6 +33,7 @@ async def check_consoles(cluster: ActorTestCluster) -> None:
 
 @pytest.mark.parametrize("interim_leader", [None, FOLLOWERS[0]])
 @pytest.mark.parametrize("address", ["same", "new"])
+@pytest.mark.slow
 async def test_followers_reconnect_to_a_replaced_leader(address: str, interim_leader: str | None) -> None:
     times = evolve(STEADY, election_ms=(2000, 3000))
     async with ActorTestCluster([Cart], hosts=6, replicas=3, log_times=times) as cluster:

@@ -35,6 +35,7 @@ def declare(state: type, entry: type) -> type[Actor]:
     return Ledger
 
 
+@pytest.mark.slow
 def test_check_releases_finds_a_generated_default_that_is_added_to_entries() -> None:
     with pytest.raises(AssertionError, match=r"lacks the field 'id'.*constant default"):
         check_releases(declare(Line, Line), declare(Line, LineWithId))

@@ -60,6 +60,7 @@ def draw_message(generator: random.Random, term: int, index: int) -> codec.Messa
 
 
 @pytest.mark.parametrize("seed", range(20))
+@pytest.mark.slow
 async def test_arbitrary_peer_messages_cause_no_unexpected_error(seed: int) -> None:
     generator = random.Random(seed)
     async with EngineCluster(settings=SMALL, seed=seed) as cluster:

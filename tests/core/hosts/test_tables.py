@@ -125,6 +125,7 @@ def test_actor_types_with_equal_tables_share_one_object_after_a_delta() -> None:
 
 @example({0, 2, 3, 4})
 @given(st.sets(st.integers(0, 40)))
+@pytest.mark.slow
 def test_slots_are_grouped_into_maximal_consecutive_runs(slots: set[int]) -> None:
     found = find_runs(sorted(slots))
     assert [slot for first, count in found for slot in range(first, first + count)] == sorted(slots)

@@ -175,6 +175,7 @@ def test_an_action_that_was_taken_out_of_next_is_reported() -> None:
         ("Hosts :\n           \\/ SendRenewal", "Hosts \\ {1} :\n           \\/ SendRenewal", r"h \in Hosts \ {1}"),
     ],
 )
+@pytest.mark.slow
 def test_ignored_condition_in_next_is_reported(old: str, new: str, ignored: str) -> None:
     path = REPOSITORY / "tla" / "leases" / "MCLeases.tla"
     (fault,) = lint_next(read_module(path), replace_once(read_whole_text(path), old, new))
@@ -184,6 +185,7 @@ def test_ignored_condition_in_next_is_reported(old: str, new: str, ignored: str)
 @pytest.mark.parametrize(
     "line", [r"\E m \in msgs: Admit(m)", r"\E S \in SUBSET msgs : Admit(S)", "Admit(Deregistration(1))"]
 )
+@pytest.mark.slow
 def test_action_added_to_both_spec_and_model_is_accepted(line: str) -> None:
     path = REPOSITORY / "tla" / "leases" / "MCLeases.tla"
     changed = read_whole_text(path).replace("Next ==\n", f"Next ==\n    \\/ {line}\n")
@@ -262,6 +264,7 @@ def test_user_model_may_omit_actions(tmp_path: Path, text: str) -> None:
     assert lint_user_model(tmp_path, f"EXTENDS MCExclusiveHandoff\n{text}") == []
 
 
+@pytest.mark.slow
 def test_later_definition_does_not_hide_missing_action() -> None:
     path = REPOSITORY / "tla" / "handoff" / "MCExclusiveHandoff.tla"
     later = "MCStartEpoch\nMCLaterNext == MCNext \\/ MCLose"

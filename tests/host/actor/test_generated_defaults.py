@@ -115,6 +115,7 @@ async def read_old_entry(kind: Any, version: int = 1) -> int:
     ],
     ids=["uuid", "today", "expiry", "seconds", "coin"],
 )
+@pytest.mark.slow
 async def test_entry_that_lacks_a_generated_field_is_refused(library: str, kind: Any, factory: Any) -> None:
     with pytest.raises(ActorFailedError, match=r"lacks the field 'added'.*a constant default"):
         await read_old_entry(add_field(library, kind, factory))

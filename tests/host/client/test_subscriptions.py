@@ -288,6 +288,7 @@ async def test_host_bounds_a_stream_that_only_its_caller_believes_to_interleave(
         (partition, 30_000),
     ],
 )
+@pytest.mark.slow
 async def test_silent_subscription_ends_when_its_host_fails(fault: Fault, within_ms: int) -> None:
     async with ActorTestCluster([Wallet], hosts=2) as cluster:
         wallet = cluster.client.actor(Wallet, "a")

@@ -118,6 +118,7 @@ def nest(methods: str, ids: list[str], crashes: str = "always") -> Step:
 @pytest.mark.parametrize(
     "methods", ["keyed read", "read read read", "keyed keyed keyed keyed", "keyed plain", "keyed plain plain read"]
 )
+@pytest.mark.slow
 async def test_chain_crashes_two_hosts(fleet: Fleet, methods: str) -> None:
     with pytest.raises(CallError) as caught:
         await call(fleet.client, nest(methods, fleet.find_ids(4)))
@@ -126,6 +127,7 @@ async def test_chain_crashes_two_hosts(fleet: Fleet, methods: str) -> None:
 
 
 @pytest.mark.parametrize("methods", ["keyed read", "read plain", "plain plain keyed"])
+@pytest.mark.slow
 async def test_one_crash_is_invisible(fleet: Fleet, methods: str) -> None:
     await call(fleet.client, nest(methods, fleet.find_ids(3), crashes="once"))
     assert len(CRASHED) == 1
@@ -146,6 +148,7 @@ async def test_loss_still_counts_after_the_host_that_saw_it_has_failed(fleet: Fl
 
 @pytest.mark.parametrize("root", ["keyed", "plain"])
 @pytest.mark.parametrize("branch", ["read", "plain keyed"])
+@pytest.mark.slow
 async def test_parallel_branches_share_the_budget(fleet: Fleet, root: str, branch: str) -> None:
     first, *ids = fleet.find_ids(5)
     with pytest.raises(CallError):

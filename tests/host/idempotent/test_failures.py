@@ -13,6 +13,7 @@ from tests.host.idempotent.accounts import RUNS, Account, Bank, DeclinedError, s
 @pytest.mark.parametrize("key", [None, "k"])
 @pytest.mark.parametrize("fault", ["kill", "freeze"])
 @pytest.mark.parametrize("is_committed", [False, True])
+@pytest.mark.slow
 async def test_crash_is_invisible(bank: Bank, key: str | None, fault: str, is_committed: bool) -> None:
     call = asyncio.create_task(bank.account(key).add(5, 0 if is_committed else 3))
     await bank.until(lambda: (bank.store.commits if is_committed else RUNS["a"]) > 0)

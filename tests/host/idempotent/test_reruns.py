@@ -134,6 +134,7 @@ async def sell_later(billing: Billing) -> None:
 
 @pytest.mark.parametrize("route", ["message", "reminder"])
 @pytest.mark.parametrize("work", [charge, charge_in_group, charge_and_wrap, charge_and_leave, sell, sell_later])
+@pytest.mark.slow
 async def test_each_attempt_runs_the_call_again_with_the_same_key(route: str, work: Work) -> None:
     async with Office(work, hosts=2) as office:
         assert (await office.bill(route), Billing.attempts) == ((1, 1), 3)

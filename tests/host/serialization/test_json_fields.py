@@ -63,6 +63,7 @@ def make_state(annotation, base=BaseModel):
         (lambda line: RootModel[Json[line]], RootModel[Json[NewerLine]].model_construct, lambda held: held.root),
     ],
 )
+@pytest.mark.slow
 async def test_unknown_fields_survive_a_rollback(base, annotate, wrap, unwrap):
     store, older, newer = MemoryStore(), make_state(annotate(Line), base), make_state(annotate(NewerLine), base)
     await run_release(store, newer, lambda state: setattr(state, "held", wrap(NEWER)))

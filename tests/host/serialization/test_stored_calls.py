@@ -162,6 +162,7 @@ async def check_rollback_waits_for_a_message(due):
 
 
 @pytest.mark.parametrize("due", [None, timedelta(seconds=10)])
+@pytest.mark.slow
 async def test_rollback_is_refused_until_its_messages_are_delivered(due):
     await check_rollback_waits_for_a_message(due)
 
@@ -170,6 +171,7 @@ async def test_rollback_is_refused_until_its_messages_are_delivered(due):
     ("bug", "due"),
     [catching("pending_messages_are_overlooked", None), catching("delayed_messages_are_overlooked", timedelta(days=1))],
 )
+@pytest.mark.slow
 async def test_seeded_bug_is_found(bug, due):
     with inject_bug(BUGS[bug]), pytest.raises(pytest.fail.Exception, match="DID NOT RAISE"):
         await check_rollback_waits_for_a_message(due)

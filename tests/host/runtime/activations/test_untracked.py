@@ -57,6 +57,7 @@ def count_tracked() -> int:
 
 
 @pytest.mark.virtual_time
+@pytest.mark.slow
 async def test_idle_actor_has_few_tracked_objects() -> None:
     async with ActorTestCluster([Plain], slot_bits=4) as cluster:
         await call_each(cluster, Plain, range(ACTORS))
@@ -69,6 +70,7 @@ async def test_idle_actor_has_few_tracked_objects() -> None:
 
 
 @pytest.mark.virtual_time
+@pytest.mark.slow
 async def test_cycles_are_freed_after_deactivation() -> None:
     async with ActorTestCluster([Looped], slot_bits=4) as cluster:
         await call_each(cluster, Looped, range(10))

@@ -334,6 +334,7 @@ async def test_on_deactivate_need_not_know_of_a_deletion(caplog: pytest.LogCaptu
     assert "raised" not in caplog.text
 
 
+@pytest.mark.slow
 def test_property_checks_cover_entries() -> None:
     check_values(Notebook)
     check_releases(declare(Note), declare(NewerNote))

@@ -129,6 +129,7 @@ async def open_table(*, is_eager: bool) -> AsyncIterator[Table]:
 @pytest.mark.also_on_uvloop
 @pytest.mark.parametrize("helpers", [CHECKED_OUT, INSTALLED], ids=["checked out", "installed"])
 @pytest.mark.parametrize("starter", STARTERS)
+@pytest.mark.slow
 async def test_late_write_of_a_task_is_not_stored_with_another_method(
     starter: str, helpers: dict[str, Any], caplog: pytest.LogCaptureFixture
 ) -> None:

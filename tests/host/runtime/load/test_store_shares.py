@@ -137,6 +137,7 @@ async def offer(rooms: list[Room], name: str, rate: float, seconds: int) -> floa
         ("search_in_task", 150, "get", 10_000),
     ],
 )
+@pytest.mark.slow
 async def test_running_turns_leave_other_methods_their_share(
     busy: str, count: int, other: str, timeout_ms: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -175,6 +176,7 @@ async def test_running_turns_leave_other_methods_their_share(
 
 
 @pytest.mark.parametrize(("connections", "gets"), [(1, 20), (4, 50)])
+@pytest.mark.slow
 async def test_gets_and_scans_share_the_store_by_time(connections: int, gets: int) -> None:
     store = PooledStore(connections)
     async with ActorTestCluster([Room], store=store, slot_bits=4) as cluster:

@@ -714,6 +714,7 @@ async def test_pairs_beyond_the_hosts_limit_wait_in_the_store() -> None:
 
 
 @pytest.mark.parametrize("has_reminders", [False, True])
+@pytest.mark.slow
 async def test_messages_outlive_the_declaration(monkeypatch: pytest.MonkeyPatch, has_reminders: bool) -> None:
     store = MemoryStore()
     async with ActorTestCluster([Customer], store=store) as cluster:

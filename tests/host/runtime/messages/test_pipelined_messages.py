@@ -143,6 +143,7 @@ async def test_calls_beyond_a_limit_do_not_keep_messages_out(
         catching("limits_keep_messages_out", test_calls_beyond_a_limit_do_not_keep_messages_out),
     ],
 )
+@pytest.mark.slow
 async def test_seeded_bug_is_detected(
     cluster: ActorTestCluster, store: DistantStore, monkeypatch: pytest.MonkeyPatch, bug: str, test: Any
 ) -> None:

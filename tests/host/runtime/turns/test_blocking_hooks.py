@@ -63,6 +63,7 @@ def reset() -> None:
 
 @pytest.mark.parametrize("name", ["charge", "charge {}"])
 @pytest.mark.parametrize("kind", ["reminder", "timer"])
+@pytest.mark.slow
 async def test_schedules_that_block_for_every_actor_are_paused(kind: str, name: str) -> None:
     async with ActorTestCluster([Order]) as cluster:
 

@@ -439,6 +439,7 @@ async def test_cancelled_read_does_not_interrupt_a_later_turns_commit() -> None:
         await asyncio.gather(*calls)
 
 
+@pytest.mark.slow
 def test_killed_hosts_abandoned_commit_is_collected_without_an_event_loop() -> None:
     class Streaming(Raw):
         @method

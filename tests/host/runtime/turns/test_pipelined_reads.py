@@ -51,6 +51,7 @@ async def test_calls_that_read_receipts_and_entries_share_commits(
     assert await cluster.client.actor(Event, "hot").get(0) == "x" * 601
 
 
+@pytest.mark.slow
 async def test_reads_for_queued_calls_are_bounded(cluster: ActorTestCluster, store: DistantStore) -> None:
     await add_once(cluster, draw_keys(300, seed=1))
     blocking = asyncio.ensure_future(cluster.client.actor(Event, "hot").add("slow"))

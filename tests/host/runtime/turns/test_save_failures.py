@@ -134,6 +134,7 @@ class Batched(Actor):
         (Tally, "outer", "raise_cause_of_other", ActorFailedError, StoreUnavailableError),
     ],
 )
+@pytest.mark.slow
 async def test_only_the_turns_own_commit_is_a_save_failure(
     *, kind: type[Actor], actor_id: str, name: str, expected: type[ActorFailedError], cause: type, local: bool
 ) -> None:
