@@ -16,6 +16,7 @@ from google.protobuf.message import DecodeError, Message
 
 from callboard.core.hosts.messages import ITEMS_MAX, HeldSpan, Renewal, SlotRun
 from callboard.core.hosts.tables import diff
+from callboard.core.state.feature_levels import KNOWN_FEATURE_LEVEL
 from callboard.core.state.slot_records import SlotTable
 from callboard.core.state.table_view import HostEntry, empty_view, make_view
 from callboard.protos import convert
@@ -85,7 +86,8 @@ class Leader:
     def welcome(self, **changes: Any) -> None:
         """Send a welcome."""
         fields = {"policy": "exclusive", "slot_bits": self.view.slot_bits, "cluster_id": self.cluster_id}
-        self.send(welcome=self._address(fields | {"settings": self.settings} | changes))
+        fields |= {"settings": self.settings, "feature_level": KNOWN_FEATURE_LEVEL}
+        self.send(welcome=self._address(fields | changes))
 
     def reply(self, number: int = 0, **changes: Any) -> None:
         """Answer a renewal, by default the latest."""
