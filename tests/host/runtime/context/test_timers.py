@@ -2,12 +2,11 @@
 
 import asyncio
 from collections.abc import AsyncGenerator
-from contextlib import suppress
 from unittest.mock import Mock
 
 import pytest
 
-from callboard.host import Actor, ActorFailedError, DeactivationReason, method, persistent
+from callboard.host import Actor, DeactivationReason, method, persistent
 from callboard.host.runtime.context.timers import Timers
 from callboard.testing import ActorTestCluster
 from callboard.testing.virtual_time import advance, compute
@@ -154,14 +153,10 @@ class Bell(Actor):
         self.rings += 1
 
     @method(interleave=True)
-    async def press(self, *, saves: bool = False, fails: bool = False) -> int:
+    async def press(self) -> int:
         for _ in range(2):
             self.context.start_timer("ring", self.ring, due_ms=0)
-        if saves:
-            await self.context.save_state()
         await asyncio.sleep(1)
-        if fails:
-            raise ValueError
         return self.rings
 
     @method(interleave=True)
@@ -170,10 +165,6 @@ class Bell(Actor):
         await asyncio.sleep(1)
         yield self.rings
 
-    @method(read_only=True)
-    async def count(self) -> int:
-        return self.rings
-
 
 class StoredBell(Bell):
     rings = persistent(int)
@@ -181,15 +172,9 @@ class StoredBell(Bell):
 
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("kind", [Bell, StoredBell])
-@pytest.mark.parametrize("saves", [False, True])
-@pytest.mark.parametrize("fails", [False, True])
-async def test_timer_of_an_interleaving_method_waits_for_its_commit(kind: type[Bell], saves: bool, fails: bool) -> None:
+async def test_timer_of_an_interleaving_method_fires_while_it_runs(kind: type[Bell]) -> None:
     async with ActorTestCluster([kind]) as cluster:
-        bell = cluster.client.actor(kind, "a")
-        with suppress(ActorFailedError):
-            assert await bell.press(saves=saves, fails=fails) == saves
-        await cluster.advance(100)
-        assert await bell.count() == (saves or not fails)
+        assert await cluster.client.actor(kind, "a").press() == 1
 
 
 @pytest.mark.virtual_time
