@@ -46,8 +46,9 @@ async def skip_quiet_time(cluster: _Cluster) -> None:
     """Skip the cluster's idle periods until cancelled."""
     failure_timeout_ms = cluster._simulated.host_service.handoff.failure_timeout_ms
     while True:
+        await advance(OUT_OF_STEP_MS)  # first, so that the log can record the handoffs that have just ended
         before = _capture_state(cluster)
-        await advance(max(QUIET_MS_MIN, 2 * failure_timeout_ms) + OUT_OF_STEP_MS)
+        await advance(max(QUIET_MS_MIN, 2 * failure_timeout_ms))
         if before is None or not cluster.settled():
             continue
         while (
