@@ -78,10 +78,13 @@ async def run(*arguments: str) -> Result:
     return await asyncio.to_thread(lambda: CliRunner().invoke(main, arguments, catch_exceptions=False))
 
 
-async def wait_for_findings(addresses: Sequence[str], code: int, *expected: str, flags: Sequence[str] = ()) -> None:
+async def wait_for_findings(
+    addresses: Sequence[str], code: int, *expected: str, optional: str = "^$", flags: Sequence[str] = ()
+) -> None:
     """Run the doctor until it exits with `code` and its findings match the `expected` patterns, in any order.
 
     A fault takes time to become visible on every replica. On timeout, the error includes the last output.
+    Findings that match `optional` do not count.
     """
     last = ""
 
@@ -91,7 +94,7 @@ async def wait_for_findings(addresses: Sequence[str], code: int, *expected: str,
         last = f"exit code {result.exit_code}: {result.output}"
         found = json.loads(result.stdout)["findings"]
         findings = [f"{each['what']} -> {each['remedy']} {each['command']}" for each in found]
-        findings = [each for each in findings if not re.search(BUSY_MACHINE_FINDINGS, each)]
+        findings = [each for each in findings if not re.search(f"{BUSY_MACHINE_FINDINGS}|{optional}", each)]
         if result.exit_code != code and (code, result.exit_code, findings) != (0, 1, []):
             return False
         if len(findings) != len(expected):

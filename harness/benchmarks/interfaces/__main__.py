@@ -26,8 +26,8 @@ from unittest.mock import patch
 
 import click
 
-from callboard.host import SqliteStore
 from callboard.host.stores.postgres.sessions import Session
+from callboard.host.stores.sqlite.database import SqliteDatabase
 from harness.benchmarks.interfaces.rows import ROWS, Operation, Row, Trial
 from harness.benchmarks.interfaces.world import World
 from harness.cluster.processes import run_benchmark
@@ -49,7 +49,7 @@ class Meter:
 
     def __init__(self, stack: AsyncExitStack) -> None:
         self._trips = 0
-        for kind in (Session, SqliteStore):  # each statement or transaction passes through `_run`
+        for kind in (Session, SqliteDatabase):  # each statement or transaction passes through `_run`
             stack.enter_context(patch.object(kind, "_run", self._count_trips(vars(kind)["_run"])))
 
     def _count_trips(self, function: Callable[..., Any]) -> Callable[..., Any]:

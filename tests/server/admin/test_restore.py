@@ -250,8 +250,9 @@ async def test_restored_namespace_remembers_its_store() -> None:
 async def test_no_host_joins_during_a_restore_even_across_elections(tmp_path: Path) -> None:
     # Runs the whole recovery from the loss of all replicas, while a host and a sidecar keep trying to connect.
     async with run_replica(disk_settings(tmp_path / "one")) as source:
-        await fill(source)
         leader_epoch = await source.wait_for_leader_epoch()
+        await leader_epoch.prepare_first_use()
+        await fill(source)
         await leader_epoch.proposer.propose(CreateHostNamespace("carts", Policy.EXCLUSIVE, 4, LONG_TIMEOUTS))
         backup, content = source.state, encode_state(source.state)
     settings = evolve(disk_settings(tmp_path / "two"), await_restore=True)
@@ -266,6 +267,7 @@ async def test_no_host_joins_during_a_restore_even_across_elections(tmp_path: Pa
 
         # A leader change interrupts the restore after its first steps.
         leader_epoch = await target.wait_for_leader_epoch()
+        await leader_epoch.prepare_first_use()
         begin = BeginRestore(digest(backup), backup.generation + 5, backup.epoch, backup.next_incarnation)
         assert (await leader_epoch.proposer.propose(begin)).succeeded
         await until(lambda: target.leader_epoch not in {None, leader_epoch}, "the next epoch")

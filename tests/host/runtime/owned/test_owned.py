@@ -75,10 +75,10 @@ async def test_returning_early_ends_grace_period() -> None:
 
     async with ActorTestCluster([function], hosts=2) as cluster:
         await cluster.advance(1_000)
-        asked_s = now_s()
+        before = len(starts)
         await cluster.move(function, "only")
         await cluster.advance(2_000)
-        assert starts[-1] > asked_s
+        assert len(starts) == before + 1
 
 
 @pytest.mark.slow
