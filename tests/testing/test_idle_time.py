@@ -57,6 +57,22 @@ def test_an_idle_cluster_wakes_mostly_for_renewals_and_probes() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.virtual_time
+async def test_a_host_reports_a_fault_and_rejoins_after_skipped_time() -> None:
+    async with ActorTestCluster(actors=[Sleeper], hosts=2) as cluster:
+        await cluster.advance(DAY_MS)
+        host = cluster.hosts["host-1"]
+        host.report_fault("the disk is full")
+        assert not host.is_ready
+        host.report_fault(None)
+        await cluster.freeze("host-1")
+        await cluster.advance(20_000)
+        await cluster.thaw("host-1")
+        await cluster.advance(20_000)
+        assert host.is_ready
+
+
+@pytest.mark.slow
 def test_idle_week_with_default_leases_sets_few_timers() -> None:
     # Only whole seconds are skipped, so one second runs each hour unless the hosts' hourly scans are in phase.
     assert run(count_timers(7 * DAY_MS, HandoffSettings())) < 20_000, "idle time was not skipped"

@@ -163,5 +163,13 @@ class _LateProtocol:
     def lease_remaining_ms(self, now_ms: int) -> int | None:
         return self.connection.own.host.lease_remaining_ms(now_ms - self.connection.late_ms)
 
+    @property
+    def has_application_fault(self) -> bool:
+        return self.connection.own.host.has_application_fault
+
+    @has_application_fault.setter
+    def has_application_fault(self, value: bool) -> None:
+        self.connection.own.host.has_application_fault = value
+
     def __getattr__(self, name: str) -> Any:
         return getattr(self.connection.own.host, name)
