@@ -103,7 +103,7 @@ _CORE = (
     Group(
         ("commands", "operations", "cluster", "hostile"),
         {
-            "core.state.host_history.DEPARTURES_MAX": (1, 2),
+            "core.state.host_history.DEPARTURES_MAX": (2, 3),  # with 1, a removal would hide an eviction
             "core.state.loans.RETURN_S": (1, 5),
             "core.state.owner_history.HISTORY_BYTES": (0, 300, 1500),
             "core.state.store_owners.STORES_KEPT": (1, 2),
