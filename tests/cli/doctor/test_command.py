@@ -618,7 +618,7 @@ async def test_doctor_reports_a_host_that_saw_another_store_owner() -> None:
         ours = await store.get_ownership("default")
         await store.set_ownership("default", StoreOwnership("another", ours.fence + 2**32), replaces=ours.owner)
         problem = "belongs to another placement cluster .* callboard namespace take-store default"
-        # The host reconnects at once, which can lose its deregistration. The replica refuses the hello that repeats it.
+        # The host's reconnection can lose its deregistration, and the replica refuses the hello that repeats it.
         addresses = [f"127.0.0.1:{replica.grpc_port}"]
         await wait_for_findings(addresses, 1, problem, "has no host", optional="^Host h vanished")
 
