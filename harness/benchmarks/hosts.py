@@ -165,6 +165,8 @@ async def run_fleet(addresses: Sequence[str], part: int, hosts: int, churn: floa
         members.append((runner, slots))
 
     async def replace(number: int) -> None:
+        if not members:  # while no replica responds, every host may be waiting to join
+            return
         runner, slots = members.pop(0)
         slots.numbers = Counter()  # its lease expiry is now expected
         if number % 2:

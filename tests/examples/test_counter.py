@@ -41,6 +41,18 @@ async def run_shell(line: str) -> str:
     return (await process.communicate())[0].decode()
 
 
+async def run_until_answered(line: str) -> str:
+    """Repeat a request until it reaches the owner. A service's list of owners can lag behind the leases."""
+    outputs = list[str]()
+
+    async def is_answered() -> bool:
+        outputs.append(await run_shell(line))
+        return outputs[-1].startswith("{")
+
+    await wait_until(is_answered, what=f"{line} reaches the owner")
+    return outputs[-1]
+
+
 async def test_tutorial_works_as_printed(started: tuple[list[int], list[Process]], tmp_path: Path) -> None:
     (ports, processes), page = started, (GUIDE / "first-shards.md").read_text()
     curl = find_program("curl", suggest_package("curl"))
@@ -75,15 +87,15 @@ async def test_tutorial_works_as_printed(started: tuple[list[int], list[Process]
         local = re.sub(r"(?<=kill -9 )\d+|(?<=fence=)\d+", lambda found: actual[found[0]], line)
         if ports[2] not in serving:  # "ask a service that still runs"
             local = local.replace(f":{ports[2]}/", f":{serving[0]}/")
-        output = await run_shell(local.replace("curl", f"{curl} -s --noproxy '*'"))
+        local = local.replace("curl", f"{curl} -s --noproxy '*'")
         if quoted.startswith("{"):
-            expected, reply = json.loads(quoted), json.loads(output)
+            expected, reply = json.loads(quoted), json.loads(await run_until_answered(local))
             for name in ("fence", "pid"):
                 value = str(reply.pop(name))
                 assert actual.setdefault(str(expected.pop(name)), value) == value
             assert reply == expected
         else:
-            assert output.strip() == quoted.strip()
+            assert (await run_shell(local)).strip() == quoted.strip()
         if line.startswith("kill"):
             serving = await wait_for_even_shares(2)
     assert len(set(actual.values())) == len(actual) == 4, "the second owner has another fence and process id"
