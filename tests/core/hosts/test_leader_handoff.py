@@ -309,6 +309,17 @@ def test_host_that_installs_no_table_is_removed() -> None:
     assert driver.proposed(CommitHostBatch)[0].removals == (Removal("a", first, Cause.OVERDUE),)
 
 
+def test_host_that_is_cut_off_just_after_a_table_was_sent_is_removed_as_silent() -> None:
+    driver, first, _ = set_up_two_hosts()
+    heard_ms = driver.now_ms = driver.now_ms + TICK_MS
+    driver.renew(1, first, 2, base=1, version=driver.namespace.version.wire - 1)  # it crossed the table on the way
+    driver.confirm_quorum()
+    driver.now_ms = heard_ms + TIMEOUT_MS - 1
+    driver.renew(2, driver.namespace.members["b"].incarnation, 1)
+    driver.at(heard_ms + TIMEOUT_MS)
+    assert driver.proposed(CommitHostBatch)[0].removals == (Removal("a", first, Cause.SILENT),)
+
+
 def test_one_overdue_host_is_removed_per_failure_timeout() -> None:
     """The leader must remove lagging hosts one at a time, because mass removals would worsen an overload."""
     driver = LeaderDriver()

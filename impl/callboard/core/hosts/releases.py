@@ -127,8 +127,10 @@ class Releases:
         `overdue_after_ms`, or if it renews its lease but has not installed a table for the failure timeout.
         """
         late = [now_ms - at_ms - overdue_after_ms(self.namespace.settings) for at_ms in host.owing.values()]
-        if host.behind is not None and host.heard_ms > host.behind[1]:
-            late.append(now_ms - host.behind[1] - self.namespace.settings.failure_timeout_ms)
+        timeout_ms = self.namespace.settings.failure_timeout_ms
+        # A renewal can cross the table on its way. A host that says nothing after that is silent, and not overdue.
+        if host.behind is not None and host.heard_ms > host.behind[1] + timeout_ms // 2:
+            late.append(now_ms - host.behind[1] - timeout_ms)
         worst = max(late, default=-1)
         return worst if worst >= 0 else None
 
