@@ -1,4 +1,4 @@
-"""Tests the recipe for request ids, and the guide's advice on tasks, streams, scans, compression and deploys."""
+"""Tests the recipe for request ids, and the guide's advice on tasks, streams, scans, deploys and fences."""
 
 import asyncio
 import re
@@ -187,3 +187,16 @@ async def test_states_are_compressed_with_lz4(database_server: PostgresServer) -
 def test_recommended_deploy_order_moves_keys_less() -> None:
     usual, *_, recommended = ORDERS.values()
     assert run(measure(recommended, hosts=4, keys=40)) < run(measure(usual, hosts=4, keys=40))
+
+
+async def test_sql_for_shards_refuses_a_former_owner(database_server: PostgresServer) -> None:
+    (recipe,) = re.findall(r"```sql\n(.*?)```", (GUIDE / "agent.md").read_text(), re.DOTALL)
+    create, arrive, check = recipe.split(";")[:-1]
+    connection = await asyncpg.connect(database_server.new_database())
+    try:
+        await connection.execute(create)
+        changed = [await connection.execute(arrive, 3, fence) for fence in (2**62, 2**62, 2**62 + 1, 2**62)]
+        assert changed == ["INSERT 0 1", "INSERT 0 1", "INSERT 0 1", "INSERT 0 0"]
+        assert [await connection.fetchval(check, 3, fence) for fence in (2**62, 2**62 + 1)] == [None, 1]
+    finally:
+        await connection.close()

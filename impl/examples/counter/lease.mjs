@@ -27,6 +27,7 @@ export class Lease {
 
   /** Returns `work(grant)`, or undefined if the shard must be refused. A handoff waits for it, until the deadline. */
   async use(shard, work) {
+    shard = Number(shard); // the agent's replies have shards as strings
     const grant = this.#grants.get(shard);
     if (!(shard in this.#serving && grant.isValid())) return undefined;
     const request = { shard };
