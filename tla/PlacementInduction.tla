@@ -44,6 +44,9 @@ TypeOK ==
 Lemmas == /\ TypeOK /\ MovesAreCounted /\ GrantsAreOfMoves /\ InstalledAreTables
           /\ EarlierArePending /\ NewestGrantBegins /\ NewestGrantServes
 
+(* A state that breaks this may be unreachable, if the lemmas are too weak.  *)
+LemmasGiveOneOwner == OneOwner
+
 (* Each lemma comes as soon as its variables have values, to prune early.    *)
 AnyState ==
   /\ \E n \in 1..(MaxTables - 1) : tables \in [1..n -> TablesUpTo(n)]

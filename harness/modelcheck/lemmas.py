@@ -11,7 +11,7 @@ from harness.modelcheck.tlamodule import operator_of, parse_module, walk
 
 @attrs.frozen
 class Lemma:
-    """A type invariant or a definition of a `*Proof` module, and the ghost variables that it reads."""
+    """A type invariant or a definition of a `*Proof` or `*Induction` module, and the ghost variables that it reads."""
 
     name: str
     module: str
@@ -35,7 +35,7 @@ def find_lemmas(module: Path, library: Path) -> Mapping[str, Lemma]:
     lemmas = {}
     for path, text in texts.items():
         for name in parse_module(text).definitions:
-            if path.stem.endswith("Proof") or name.endswith("TypeOK"):
+            if path.stem.endswith(("Proof", "Induction")) or name.endswith("TypeOK"):
                 used, waiting = set[str](), [name]
                 while waiting:
                     found = {operator_of(node) for node in walk(whole.definitions[waiting.pop()].body)} - used

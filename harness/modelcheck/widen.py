@@ -24,6 +24,7 @@ import click
 from harness.modelcheck.cfgfile import Cfg, parse_cfg
 from harness.modelcheck.execute import Outcome, available_cores, interrupt_on_termination, run_task
 from harness.modelcheck.guarantees import BUILD, LIBRARY, Model, wrap
+from harness.modelcheck.lemmas import find_lemmas
 from harness.modelcheck.lint import lint_model, reject
 from harness.modelcheck.manifest import Suite, load_suite
 from harness.modelcheck.modules import read_used_modules, search_path
@@ -89,6 +90,18 @@ def load_model(name: str, suite: Suite) -> Model:
     return model
 
 
+def list_unchecked(model: Model, suite: Suite) -> dict[str, str]:
+    """Return the guarantees that only other configs of the model's module check, each with the smallest of those."""
+    checked = {*model.cfg.invariants, *model.cfg.properties, *find_lemmas(model.module, LIBRARY)}
+    unchecked: dict[str, str] = {}
+    for config in sorted(suite.configs, key=lambda each: each.generated or 0):
+        if config.file.with_suffix(".tla") == model.module and not (config.violates or config.simulate):
+            for name in config.properties:
+                if name not in checked:
+                    unchecked.setdefault(name, config.name)
+    return unchecked
+
+
 def list_changed_files() -> set[Path]:
     """Return the files of the specification that differ from the last commit, or are not in it."""
     commands = (
@@ -100,13 +113,22 @@ def list_changed_files() -> set[Path]:
 
 
 def list_affected_models(suite: Suite, changed: set[Path]) -> list[str]:
-    """Return the main models that use a changed file, the smallest first. Raises TlaError if there are none."""
+    """Return the main models that use a changed file and check a guarantee.
+
+    Those whose own module has changed come first, and then the smallest.
+
+    Raises:
+        TlaError: There is none.
+    """
     names = []
-    for config in sorted(suite.configs, key=lambda each: each.generated or 0):
+    for config in sorted(
+        suite.configs, key=lambda each: (each.file.with_suffix(".tla") not in changed, each.generated or 0)
+    ):
         if config.name == config.module and not (config.violates or config.simulate):
             module = config.file.with_suffix(".tla")
             used = [config.file, *read_used_modules(module, *search_path(module, LIBRARY))]
-            if changed & {path.resolve() for path in used}:  # directories share modules by symbolic links
+            is_affected = changed & {path.resolve() for path in used}  # directories share modules by symbolic links
+            if is_affected and Model(config.name, module, config.read()).without_lemmas().checks_anything:
                 names.append(config.name)
     if not names:
         raise TlaError("no model differs from the last commit. Name one, as in: tla/check --widen MCLeases")
@@ -248,7 +270,11 @@ def main(*, names: Sequence[str], minutes: float, jobs: int, build: Path) -> Non
         _say("not covered", f"{model}: no violation in {schedule.spent_s[model]:.0f} s")
     for model in schedule.waiting:
         _say("not covered", f"{model}: no time left")
-    click.echo(f"\nNo guarantee was violated. TLC has covered {covered} of the {len(wider)} higher bounds.")
+    for model in models:
+        _say("checked", f"{model}: {', '.join([*model.cfg.invariants, *model.cfg.properties]) or 'deadlock'}")
+        if unchecked := list_unchecked(model, suite):
+            _say("not checked", ", ".join(f"{name} (widen {config})" for name, config in unchecked.items()))
+    click.echo(f"\n{'No violation. ' if covered else ''}TLC has covered {covered} of the {len(wider)} higher bounds.")
     if schedule.unfinished or schedule.waiting:
         click.echo("To cover more, run it again with more --minutes. Finished runs are not repeated.")
     sys.exit(0 if covered else 2)

@@ -10,7 +10,15 @@ from harness.modelcheck.cfgfile import parse_cfg
 from harness.modelcheck.guarantees import LIBRARY, Model, wrap
 from harness.modelcheck.lemmas import find_lemmas
 from harness.modelcheck.manifest import load_suite
-from harness.modelcheck.widen import Schedule, follow_advice, list_affected_models, raise_bounds, raise_by_one
+from harness.modelcheck.widen import (
+    Schedule,
+    follow_advice,
+    list_affected_models,
+    list_unchecked,
+    load_model,
+    raise_bounds,
+    raise_by_one,
+)
 from tests.support.tla_check import check, write_model
 
 COUNTER = """INSTANCE TLC
@@ -85,6 +93,19 @@ def test_a_change_affects_the_models_that_share_the_module_by_a_link() -> None:
     assert "MCLeases" not in affected
 
 
+@pytest.mark.slow
+def test_an_induction_checks_only_lemmas_and_is_not_widened() -> None:
+    assert {"Lemmas", "LemmasGiveOneOwner"} <= find_lemmas(LIBRARY / "PlacementInduction.tla", LIBRARY).keys()
+    first, *others = list_affected_models(load_suite(LIBRARY), {LIBRARY / "Placement.tla"})
+    assert (first, "PlacementInduction" in others) == ("Placement", False)
+
+
+@pytest.mark.slow
+def test_guarantees_that_only_another_config_checks_are_named() -> None:
+    suite = load_suite(LIBRARY)
+    assert list_unchecked(load_model("Placement", suite), suite) == {"Served": "Placement_Small"}
+
+
 def test_no_line_ends_inside_an_assignment() -> None:
     model = evolve(MODEL, changes=(("Replicas", "{1, 2, 3}"),))
     assert wrap("covered ", f"{'x' * 50} {model}").endswith(" Own with\n        Replicas = {1, 2, 3}")
@@ -119,7 +140,7 @@ def test_widening_stops_at_an_error_in_the_model_itself(tmp_path: Path) -> None:
 def test_widening_without_time_claims_nothing(tmp_path: Path) -> None:
     write_model(tmp_path / "Own", COUNTER.replace("LIMIT", "9"), CONFIG)
     done = check(tmp_path, "--widen", "Own.tla", "--minutes", "0.0001", "--build", str(tmp_path / "build"))
-    assert (done.returncode, done.stdout.count("not covered")) == (2, 3)
+    assert (done.returncode, done.stdout.count("not covered"), "No violation" in done.stdout) == (2, 3, False)
 
 
 @pytest.mark.slow
