@@ -93,16 +93,23 @@ def format_counterexample(batch: Batch) -> str:
     return "\n".join(lines)
 
 
-def _format_command(names: Sequence[str], seed: int, bug: str | None, store: str | None) -> str:
-    options = {"ONLY": " ".join(names), "SEED": str(seed), "BUG": bug, "DB": store}
-    return " ".join(["make properties", *(f"{name}={shlex.quote(value)}" for name, value in options.items() if value)])
+def _format_command(label: str, **options: object) -> str:
+    """Return a label and the make command with these variables. A line that would be too long continues in the next."""
+    lines = [f"{label}: make properties"]
+    for word in (f"{name}={shlex.quote(str(value))}" for name, value in options.items() if value not in {None, ""}):
+        if len(f"{lines[-1]} {word} \\") > WIDTH:
+            lines.append(" ")
+        lines[-1] += f" {word}"
+    return " \\\n".join(lines)
 
 
 def _report_failure(say: Say, task: Task, batch: Batch, examples: int, cpu_s: float) -> None:
+    if task.store or task.name in MACHINES.keys() - {"cluster"}:  # these need a store, or draw within their steps
+        batch.final_steps.append("# To run these steps, use the command below.")
     say(f"\n{format_counterexample(batch)}\n")
     shrunk = f"; shrunk in {batch.shrink_s:.0f}" if task.name in MACHINES else ""
     say(f"Found in {examples} examples and {cpu_s:.0f} CPU seconds{shrunk}.")
-    say(f"Repeat: {_format_command([task.name], task.seed, task.bug, task.store)}")
+    say(_format_command("Repeat", ONLY=task.name, SEED=task.seed, BUG=task.bug, DB=task.store))
     if task.bug and task.name == "cluster":
         with use_limits(batch.limits):
             violation = replay(batch.steps[1:-1])  # only workers have the bug
@@ -125,6 +132,7 @@ def _run_searches(
             examples[task.name] += batch.counts["examples"]
             if batch.failure:
                 _report_failure(say, task, batch, examples[task.name], sum(cpu_s.values()))
+                examples[task.name] -= 1  # nothing has held in the example that failed
                 say(f"\n{format_verdict(examples, (task.name, batch.failure.partition(':')[0]))}")
                 return True
             say(f"seed {task.seed}: {task.name} passed {examples[task.name]} examples so far")
@@ -163,6 +171,7 @@ def main(*, names: Sequence[str], time_ms: int | None, bug: str | None, db: str 
     if "list" in names:
         click.echo("\n".join(NAMES))
         return
+    duration = None if time_ms is None else f"{time_ms / 1000:g}s"
     if bug:
         chosen = _choose_machine(bug)
         names, time_ms = names or [chosen], time_ms or BUG_SEARCH_MS
@@ -170,7 +179,7 @@ def main(*, names: Sequence[str], time_ms: int | None, bug: str | None, db: str 
         text = f"{', '.join(others)} cannot use another store. These searches can: {', '.join(ON_ANY_STORE)}"
         raise click.BadParameter(text, param_hint="--db")
     with keep_transcript(seed) as say:
-        say(f"This run: {_format_command(names, seed, bug, db)}")
+        say(_format_command("This run", ONLY=" ".join(names), SEED=seed, TIME=duration, BUG=bug, DB=db))
         if bug:
             say(textwrap.fill(f"Seeded bug: {BUGS[bug].what}.", WIDTH))
         names = names or (ON_ANY_STORE if db else NAMES)

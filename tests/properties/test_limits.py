@@ -31,6 +31,15 @@ def test_examples_land_on_both_sides_of_each_limit_and_keep_the_relations() -> N
             assert limits.get(lower, read_limit(lower)) < limits.get(upper, read_limit(upper))
 
 
+def test_each_search_that_shrinks_the_larger_limit_of_a_relation_can_keep_it() -> None:
+    for search in NAMES:
+        small = {name: values for each in GROUPS if search in each.searches for name, values in each.values.items()}
+        for lower, upper in RELATIONS:
+            if upper in small:
+                least = min(small.get(lower, [read_limit(lower)]))
+                assert least < min(small[upper]), f"{search} shrinks {upper}, and so needs a smaller value of {lower}"
+
+
 def test_limit_also_changes_where_it_is_imported_but_no_namesake_does() -> None:
     real, namesakes = delayed.PAGE, (web.PAGE, alarms.STEP_MS)
     with use_limits({"host.stores.rows.delayed.PAGE": 2, "host.runtime.transactions.receipt_clock.STEP_MS": 5}):

@@ -25,6 +25,18 @@ def test_search_in_which_no_message_took_effect_gives_no_verdict(monkeypatch: py
     assert "messages has counted no" in result.output
 
 
+def test_nothing_has_held_in_the_example_that_failed(monkeypatch: pytest.MonkeyPatch) -> None:
+    def search(*_: object) -> Iterator[tuple[Task, Batch]]:
+        batch = Batch(failure="SingleActivation: two owners")
+        batch.counts["examples"] = 1
+        yield Task("handoff", 123456, "types_with_one_table_share_grants"), batch
+
+    monkeypatch.setattr(command, "search", search)
+    *lines, _path = CliRunner().invoke(command.main, ["handoff"]).output.splitlines()
+    assert any("VIOLATED" in line for line in lines)
+    assert not [line for line in lines if "held in" in line or len(line) > 80]
+
+
 @pytest.mark.parametrize(
     ("search", "rule", "title"),
     [

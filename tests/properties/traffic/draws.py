@@ -16,6 +16,7 @@ from callboard.host.stores.rows import receipts
 from callboard.testing.fault_mix import CLIENT
 from tests.properties.limits import draw_around, read_limits
 from tests.properties.limits.runtime import CAPACITIES, TRAFFIC
+from tests.properties.schedules.waits import select_waits_ms
 from tests.properties.traffic.plans import (
     CALLS,
     HOSTS,
@@ -74,6 +75,7 @@ class _Generator:
 
     def __init__(self, random: Random, aim: Aim) -> None:
         self.random, self.aim, self.limits = random, aim, read_limits(TRAFFIC[0])
+        self.waits_ms = select_waits_ms(self.limits)
         self.numbers = count(1)
         self.has_expiries = random.random() < aim.expiries
         self.is_disturbed = random.random() < 0.7
@@ -107,14 +109,14 @@ class _Generator:
 
     def _draw_duration_ms(self, most_ms: int) -> int:
         """Return a duration around a waiting time of the code, or around the lease. The longer ones are favored."""
-        waits_ms = {value for name, value in self.limits.items() if name.lower().endswith("_ms") and value <= most_ms}
+        waits_ms = {each for each in self.waits_ms.values() if each <= most_ms}
         return draw_around(self.random, max(self.random.choices([most_ms, *sorted(waits_ms)], k=2)))
 
     def _draw_size(self, usual: tuple[int, int]) -> int:
         """Return a number in the usual range, or one around a few times a size of the code."""
         if self.random.random() < 0.7:
             return self.random.randint(*usual)
-        sizes = [value for name, value in self.limits.items() if not name.lower().endswith("_ms") and value > 1]
+        sizes = [value for name, value in self.limits.items() if name not in self.waits_ms and value > 1]
         size = self.random.choice([each for each in sizes if each <= CROWD_MAX])
         return min(CROWD_MAX, usual[0] + draw_around(self.random, self.random.randint(1, 4) * size))
 
