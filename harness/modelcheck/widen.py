@@ -271,9 +271,9 @@ def main(*, names: Sequence[str], minutes: float, jobs: int, build: Path) -> Non
     for model in schedule.waiting:
         _say("not covered", f"{model}: no time left")
     for model in models:
-        _say("checked", f"{model}: {', '.join([*model.cfg.invariants, *model.cfg.properties]) or 'deadlock'}")
+        _say("properties", f"{model}: {', '.join([*model.cfg.invariants, *model.cfg.properties]) or 'deadlock'}")
         if unchecked := list_unchecked(model, suite):
-            _say("not checked", ", ".join(f"{name} (widen {config})" for name, config in unchecked.items()))
+            _say("left out", ", ".join(f"{name} (widen {config})" for name, config in unchecked.items()))
     click.echo(f"\n{'No violation. ' if covered else ''}TLC has covered {covered} of the {len(wider)} higher bounds.")
     if schedule.unfinished or schedule.waiting:
         click.echo("To cover more, run it again with more --minutes. Finished runs are not repeated.")
