@@ -169,7 +169,7 @@ def test_dangling_references_are_found() -> None:
 
 def test_supported_dapr_versions_match_tested_ones() -> None:
     page = REPOSITORY / "spec/guide/dapr.md"
-    tried = re.findall(r"daprd-(1\.\d+)\.", page.with_name("compatibility.md").read_text(encoding="utf-8"))
+    tried = re.findall(r"daprd-(1\.\d+)\.", (REPOSITORY / "harness/dapr/README.md").read_text(encoding="utf-8"))
     for path in (page, REPOSITORY / "README.md", REPOSITORY / "impl/callboard/core/dapr/checks.py"):
         ranges = re.findall(r"\b(1\.\d\d) to (1\.\d\d)\b", path.read_text(encoding="utf-8"))
         assert set(ranges) == {(tried[0], tried[-1])}, path.name
