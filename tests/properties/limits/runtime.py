@@ -122,6 +122,7 @@ CAPACITIES = Group(
         "host.stores.base.WAITING_MAX": (2, 4),
         "host.stores.entries.CHANGES_MAX": (2, 6, 20),
         "host.stores.rows.delayed.DELAYED_PER_ACTOR_MAX": (2, 5),
+        "host.common.idempotency.ANSWER_BYTES_MAX": (33, 60),
     },
     share=0.4,
 )

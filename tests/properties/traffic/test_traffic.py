@@ -72,6 +72,7 @@ def case(search: str, bug: str, rule: str, first: int = 0) -> object:
         case("receipts", "receipts_end_with_the_hosts_deadline", "CallsApplyOnce", 12),
         case("receipts", "forgotten_keys_leave_the_floor", "CallsApplyOnce", 5),
         case("receipts", "exceptions_leave_no_receipt", "AnswersAreTrue", 12),
+        case("receipts", "large_results_leave_no_receipt", "CallsApplyOnce", 60),
         case("receipts", "cleanup_is_early", "CallsApplyOnce"),
         case("receipts", "cleanup_skips_generated_keys", "ReceiptsExpire", 28),
         case("overload", "late_turn_reported_as_not_executed", "DefiniteOrUnknown", 4),
