@@ -3,11 +3,13 @@
 from collections.abc import Callable
 from typing import NamedTuple, cast
 
-from callboard.host import ActorKey, StateStore
-from callboard.host.runtime.reminders import steady_clock
-from callboard.host.stores.base import ALARM, EntryStore
+from callboard.host import ActorKey, Commit, StateStore
+from callboard.host.runtime.reminders import backlog, steady_clock
+from callboard.host.stores.base import ALARM, PAGE_MAX, EntryStore
 from callboard.host.stores.entries import EntryRange
-from callboard.host.stores.rows.delayed import PARKED, SCHEDULED, decode_entry
+from callboard.host.stores.rows.delayed import PARKED, SCHEDULED, TOKEN_PREFIX, decode_entry
+from callboard.host.stores.rows.messages import get_queue
+from callboard.host.stores.scan import list_actor_reminders
 from tests.properties.traffic.plans import Kind, Plan, Request
 
 ROUNDING_MS = 2
@@ -40,6 +42,8 @@ class DelayAudit:
         self.waiting: dict[int, _Waiting] = {}
         self._sent: dict[tuple[int, int], tuple[int, bool]] = {}
         """The due time and `is_at_peak`, by the number of a message and the run of its sender's method."""
+        self._undelivered: dict[ActorKey, set[str]] = {}
+        """For each sender, the rows of its delayed messages as its alarm's last commit has left them."""
 
     def record_sending(self, message: Request, run: int, now_ms: int) -> None:
         if message.delay_ms is not None:
@@ -69,6 +73,27 @@ class DelayAudit:
                     self._report("AlarmIsInTime", f"{sender} has delayed messages, but no alarm")
                 elif keys is SCHEDULED and alarm.due_at_ms > due_ms:
                     self._report("AlarmIsInTime", f"the alarm of {sender} is {alarm.due_at_ms - due_ms} ms too late")
+
+    async def check_parked(self, store: StateStore, commit: Commit, version: int) -> None:
+        """After an alarm's commit, require a backlog for each receiver whose messages stay parked."""
+        if not any(
+            entry.startswith((SCHEDULED.first, PARKED.first)) and value is None for entry, value in commit.entries
+        ):
+            return
+        sender, before = commit.key, self._undelivered.get(commit.key, set())
+        rows = await list_actor_reminders(store, sender, with_messages=True)
+        self._undelivered[sender] = {row.name for row in rows if row.token.startswith(TOKEN_PREFIX)}
+        # Only an alarm adds such rows, so it cannot have seen any others. With many, a whole type may lack room.
+        seen = before | self._undelivered[sender]
+        if 2 * len(seen) >= backlog.ROOM:
+            return
+        parked = await cast("EntryStore", store).read_entries(
+            sender, version, EntryRange(PARKED.first, PARKED.end, PAGE_MAX)
+        )
+        if {decode_entry(sender, *each).name for each in parked.items()} - set(map(get_queue, seen)):
+            self._report(
+                "DelayedArrive", f"the alarm of {sender} passes over a due message whose receiver has no backlog"
+            )
 
     def check_run(self, number: int, now_ms: int) -> None:
         if (own := self.waiting.get(number)) is None:

@@ -30,7 +30,7 @@ from tests.properties.traffic.plans import (
     Trouble,
     Wave,
 )
-from tests.properties.traffic.variants import vary_plan
+from tests.properties.traffic.variants import maybe_add_fan_out, vary_plan
 
 ENTRY_KEYS = "abcd"
 """So few that neighboring turns often change or read the same entry."""
@@ -295,7 +295,7 @@ def draw_messages(random: Random) -> Plan:
         sustained=0.3,
         steps=0.25,
     )
-    return _Generator(random, aim).draw()
+    return maybe_add_fan_out(_Generator(random, aim).draw())
 
 
 def draw_receipts(random: Random) -> Plan:

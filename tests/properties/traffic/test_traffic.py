@@ -65,6 +65,7 @@ def case(search: str, bug: str, rule: str, first: int = 0) -> object:
         case("messages", "full_pages_end_the_alarm", "AlarmIsInTime", 2),
         case("messages", "activations_forget_the_alarm", "AlarmIsInTime", 16),
         case("messages", "parked_messages_need_no_alarm", "AlarmIsInTime", 2),
+        case("messages", "full_receiver_hides_its_type", "DelayedArrive", 228),
         case("bursts", "alarm_shares_a_commit", "AlarmIsInTime"),
         case("messages", "delays_are_ignored", "DelayedAreNeverEarly", 3),
         case("receipts", "sweep_trusts_the_last_row", "CallsApplyOnce", 15),

@@ -8,12 +8,27 @@ from random import Random
 
 from attrs import evolve
 
-from callboard.host.runtime.reminders import steady_clock
+from callboard.host.runtime.reminders import backlog, steady_clock
 from callboard.host.runtime.transactions import receipt_clock
 from tests.properties.limits import draw_around
-from tests.properties.traffic.plans import CALLS, HOSTS, HOUR_MS, MINUTE_MS, SECOND_MS, Event, Job, Kind, Plan, Request
+from tests.properties.traffic.plans import (
+    CALLS,
+    HOSTS,
+    HOUR_MS,
+    MINUTE_MS,
+    SECOND_MS,
+    TYPES,
+    Event,
+    Job,
+    Kind,
+    Plan,
+    Request,
+)
 
 EVERY_MINUTE = "* * * * * UTC"
+FAN_OUT_SHARE = 0.8
+"""Of the plans whose limits leave a receiver room for only a few delayed messages, and refuse none."""
+FAN_OUT_MAX = 30
 
 
 def vary_plan(plan: Plan, *, is_short: bool) -> Plan:
@@ -55,6 +70,24 @@ def add_jobs(random: Random, plan: Plan) -> Plan:
     choices = [jobs[0]] * random.choice([2, 8]) + random.sample([jobs[1], Job()], random.randint(0, 2))
     choices += [None] * random.choice([0, 8])
     return _change_calls(plan, lambda call: evolve(call, job=random.choice(choices)))
+
+
+def maybe_add_fan_out(plan: Plan) -> Plan:
+    """Let one call send delayed messages to receivers of different speeds, so that only some of them lack room."""
+    random = Random(f"fan-out {plan.seed}")
+    if plan.is_cramped or backlog.QUEUE_ROOM > FAN_OUT_MAX or random.random() >= FAN_OUT_SHARE:
+        return plan
+    number, trip_ms = max(each.number for each in plan.list_requests()) + 1, 2 * plan.latency_ms + plan.commit_ms
+    works_ms = [random.choice([0, 1, 4]) * trip_ms for _ in TYPES]
+    journals = random.choices(range(len(TYPES)), k=random.randint(FAN_OUT_MAX // 2, FAN_OUT_MAX))
+    spread_ms = random.choice([4, 16]) * trip_ms
+    sends = tuple(
+        Request(each, Kind.MESSAGE, journal, works_ms=works_ms[journal], delay_ms=random.randint(0, spread_ms))
+        for each, journal in enumerate(journals, number + 1)
+    )
+    first, *others = plan.waves
+    first = evolve(first, requests=(Request(number, Kind.PLAIN, 0, sends=sends), *first.requests))
+    return evolve(plan, waves=(first, *others))
 
 
 def add_lasting_step(random: Random, plan: Plan) -> Plan:
