@@ -41,11 +41,9 @@ TypeOK ==
   /\ \A v \in Versions : tables[v] \in TablesUpTo(v)
   /\ pending \subseteq Hosts /\ lease \subseteq Hosts
 
+(* OneOwner is a lemma here, as a state that breaks it may be unreachable.   *)
 Lemmas == /\ TypeOK /\ MovesAreCounted /\ GrantsAreOfMoves /\ InstalledAreTables
-          /\ EarlierArePending /\ NewestGrantBegins /\ NewestGrantServes
-
-(* A state that breaks this may be unreachable, if the lemmas are too weak.  *)
-LemmasGiveOneOwner == OneOwner
+          /\ EarlierArePending /\ NewestGrantBegins /\ NewestGrantServes /\ OneOwner
 
 (* Each lemma comes as soon as its variables have values, to prune early.    *)
 AnyState ==

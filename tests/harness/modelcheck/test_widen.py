@@ -95,7 +95,7 @@ def test_a_change_affects_the_models_that_share_the_module_by_a_link() -> None:
 
 @pytest.mark.slow
 def test_an_induction_checks_only_lemmas_and_is_not_widened() -> None:
-    assert {"Lemmas", "LemmasGiveOneOwner"} <= find_lemmas(LIBRARY / "PlacementInduction.tla", LIBRARY).keys()
+    assert "Lemmas" in find_lemmas(LIBRARY / "PlacementInduction.tla", LIBRARY)
     first, *others = list_affected_models(load_suite(LIBRARY), {LIBRARY / "Placement.tla"})
     assert (first, "PlacementInduction" in others) == ("Placement", False)
 
