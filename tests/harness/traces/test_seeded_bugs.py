@@ -33,7 +33,7 @@ def test_traces_find_a_seeded_bug_in_few_runs(name: str) -> None:
 @pytest.mark.parametrize(
     ("name", "specification", "action"),
     [
-        catching("pending_clears_despite_retained_actors", "RetainedActors", "Confirm"),
+        catching("pending_clears_despite_retained_actors", "RetainedActors", "Serve"),
         catching("renewal_omits_retained", "RetainedActors", "Report"),
         catching("followers_name_the_first_message", "DurableMessages", "Offer"),
         catching("receipts_last_half_their_period", "Receipts", "Sweep"),
