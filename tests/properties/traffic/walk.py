@@ -4,6 +4,7 @@ import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from contextvars import Context
 from itertools import batched, count
 from random import Random
 from typing import Any, cast
@@ -32,7 +33,7 @@ from callboard.host.stores.scan import list_actor_reminders
 from callboard.testing import ActorTestCluster
 from callboard.testing.cluster import NAMESPACE
 from callboard.testing.fault_mix import CLIENT
-from callboard.testing.virtual_time import Process, call_outside, current_process, run
+from callboard.testing.virtual_time import Process, current_process, run
 from harness.checkers.violation import PropertyViolation
 from tests.properties.limits import draw_limits, use_limits
 from tests.properties.reference.faulty_link import FaultyLink
@@ -303,7 +304,9 @@ class Run:
                     await self.kill(process.name)
 
         if not self.is_over:
-            call_outside(self.tasks.create_task, kill(current_process()))
+            # The host would count a task that is created during this step as the turn's, and time it even when dead.
+            loop = asyncio.get_running_loop()
+            loop.call_soon(self.tasks.create_task, kill(current_process()), context=Context())
             await asyncio.Event().wait()
 
     async def kill(self, host: str) -> None:
