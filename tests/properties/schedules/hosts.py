@@ -68,8 +68,10 @@ def stall(network: StallingNetwork, random: Random) -> None:
     process.paused = True
     network.advance(duration_ms, settle=True)
     process.paused = False
-    within = process.protocol.lease_remaining_ms(process.clock.read(network.true_ms)) != 0
-    network.advance(random.choice([5, 50]), settle=random.random() < 0.5)  # a timer or a message runs first
+    left_ms = process.protocol.lease_remaining_ms(process.clock.read(network.true_ms))
+    first_ms, settle = random.choice([5, 50]), random.random() < 0.5  # a timer or a message runs first
+    within = left_ms is None or left_ms > (0 if settle else first_ms)  # the next renewal may be on its way for so long
+    network.advance(first_ms, settle=settle)
     network.advance(50, settle=True)
     if within and network.policy is Policy.EXCLUSIVE and incarnation not in network.members:
         text = f"{process.name} was removed after a stall of {duration_ms} ms, although its lease was valid"

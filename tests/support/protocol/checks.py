@@ -2,6 +2,7 @@
 
 from typing import TYPE_CHECKING
 
+from callboard.core.hosts import liveness
 from callboard.core.hosts.host import HostPhase, HostProtocol
 from callboard.core.hosts.host_events import HeldGrant
 from callboard.core.hosts.messages import NO_INCARNATION
@@ -82,6 +83,8 @@ def check_healed(network: ProtocolNetwork, *, extra_ms: int = 0) -> None:
     times = network.namespace.settings
     bound_ms = 3 * (times.failure_timeout_ms + times.wait_ms()) + 1000 + extra_ms
     if not _converges_within(network, bound_ms):
+        if not network.alive():  # if all members are silent, the leader takes that for a blackout, and keeps them
+            _converges_within(network, liveness.BLACKOUT_TIMEOUTS * times.failure_timeout_ms)
         for problem in _list_unconverged(network):
             raise PropertyViolation("Convergence", problem)
         for problem in _list_unserved(network):
