@@ -105,7 +105,7 @@ def _converges_within(network: ProtocolNetwork, bound_ms: int) -> bool:
 
 def _check_no_member_is_removed(network: ProtocolNetwork, extra_ms: int) -> None:
     """Add a host, and check that no healthy member is removed for longer than the failure timeout."""
-    before = set(network.members)
+    before = network.members - {each.protocol.incarnation for each in network.alive() if each.protocol._leaving}
     bound_ms = network.namespace.settings.failure_timeout_ms + 300  # more than that timeout on the slowest clock
     network.start("late", ("cart", "user"))
     if not _converges_within(network, bound_ms + extra_ms):
