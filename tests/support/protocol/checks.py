@@ -82,7 +82,7 @@ def check_healed(network: ProtocolNetwork, *, extra_ms: int = 0) -> None:
     reconnect_hosts(network)
     times = network.namespace.settings
     bound_ms = 3 * (times.failure_timeout_ms + times.wait_ms()) + 1000 + extra_ms
-    if not _converges_within(network, bound_ms):
+    if not _converges_within(network, bound_ms) or not _outlasts_late_reports(network, bound_ms):
         if not network.alive():  # if all members are silent, the leader takes that for a blackout, and keeps them
             _converges_within(network, liveness.BLACKOUT_TIMEOUTS * times.failure_timeout_ms)
         for problem in _list_unconverged(network):
@@ -101,6 +101,16 @@ def _converges_within(network: ProtocolNetwork, bound_ms: int) -> bool:
         if not _list_unserved(network) and not _list_unconverged(network) and not _list_served_twice(network):
             return True
     return False
+
+
+def _outlasts_late_reports(network: ProtocolNetwork, bound_ms: int) -> bool:
+    """A host that a fault has kept from its table for long may report it too late. If so, converge once more."""
+    leader, half_ms = network.leader_epoch, network.namespace.settings.failure_timeout_ms // 2
+    since_ms = [each.behind[1] for each in leader.protocol._hosts.values() if each.behind]
+    if not since_ms or leader.clock.read(network.true_ms) - min(since_ms) < half_ms:
+        return True
+    network.advance(half_ms + 100, settle=True)
+    return _converges_within(network, bound_ms)
 
 
 def _check_no_member_is_removed(network: ProtocolNetwork, extra_ms: int) -> None:
