@@ -127,6 +127,7 @@ def _check_no_member_is_removed(network: ProtocolNetwork, extra_ms: int) -> None
     if before - network.members:
         text = f"healthy members {sorted(before - network.members)} were removed"
         raise PropertyViolation("Convergence", text)
+    _converges_within(network, bound_ms)  # a planned move, such as a drained host's readmission, may be under way
     for problem in (*_list_unconverged(network), *_list_unserved(network)):
         raise PropertyViolation("Convergence", problem)
     for problem in _list_served_twice(network):
