@@ -20,13 +20,14 @@ from callboard.protos.generated import admin_pb2
 from harness.cluster.etcd import EtcdCluster
 from harness.cluster.postgres import PostgresServer, find_postgres
 from harness.cluster.processes import REPOSITORY, Cluster
+from tests.releases.shards import lend_shards
 
 DIRECTORY = Path(__file__).parent
 CORDONED = {f"spare-{number}" for number in range(30)}
 """Enough changes for a snapshot, and for a log after it."""
 
 
-async def fill(cluster: Cluster, place: str, backup: Path) -> None:
+async def fill(cluster: Cluster, place: str, backup: Path, shards: Path) -> None:
     (replica,) = cluster.servers
 
     async def run(*arguments: str) -> None:
@@ -34,22 +35,23 @@ async def fill(cluster: Cluster, place: str, backup: Path) -> None:
         await asyncio.to_thread(subprocess.run, command, cwd=REPOSITORY, check=True)
 
     await run("tests.releases.program", replica.address, place)
-    for name in sorted(CORDONED):
-        request = admin_pb2.MarkHostRequest(namespace="default", host=name, cordoned=True)
-        await replica.call_admin("MarkHost", request.SerializeToString())
+    async with lend_shards(replica, shards):  # so that both the snapshot and the log have moves of shards
+        for name in sorted(CORDONED):
+            request = admin_pb2.MarkHostRequest(namespace="default", host=name, cordoned=True)
+            await replica.call_admin("MarkHost", request.SerializeToString())
     await run("callboard.cli.main", "backup", str(backup), f"--address={replica.address}")
     await replica.stop()
 
 
 async def freeze(work: Path, data: Path) -> None:
     async with Cluster(1, flags=["--raft-snapshot-entries=20"]) as cluster:
-        await fill(cluster, str(data / "state.db"), data / "backup")
+        await fill(cluster, str(data / "state.db"), data / "backup", data / "raft-shards.json")
         shutil.copytree(cluster.servers[0].data_dir, data / "raft")
     with EtcdCluster(work / "etcd") as etcd, PostgresServer() as server:
         dsn = server.new_database()
         program = ["tests.releases.frequent_snapshots"]
         async with Cluster(1, "etcd", flags=etcd.flags, program=program) as cluster:
-            await fill(cluster, dsn, work / "backup")
+            await fill(cluster, dsn, work / "backup", data / "etcd-shards.json")
             shutil.copytree(cluster.servers[0].data_dir, data / "etcd")
         everything = b64encode(b"\0").decode()
         found = etcd.call_gateway("/v3/kv/range", {"key": everything, "range_end": everything})["kvs"]

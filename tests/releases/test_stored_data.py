@@ -47,8 +47,9 @@ from tests.releases.program import (
     pack_with_key,
     read_error,
 )
+from tests.releases.shards import check_fences_rise, check_history
 
-RELEASES = ["1.0.0", "1.1.0", "1.1.1", "2.0.0", "3.0.0"]
+RELEASES = ["1.0.0", "1.1.0", "1.1.1", "2.0.0", "3.0.0", "4.0.0"]
 LIMITS = RuntimeLimits(reminders=ReminderSettings(retry_max_ms=1_000))
 """A message that has been parked since its release would otherwise be looked at only once a minute."""
 SETTINGS = HostSettings(calls=CallSettings(timeout_ms=120_000), limits=LIMITS)
@@ -64,6 +65,10 @@ def data(version: str, tmp_path: Path) -> Path:
                 (path := tmp_path / member.name).parent.mkdir(exist_ok=True)
                 path.write_bytes(content.read())
     return tmp_path
+
+
+def read_shards(record: Path, version: str) -> dict | None:
+    return json.loads(record.read_text()) if RELEASES.index(version) >= RELEASES.index("4.0.0") else None
 
 
 def with_data(cluster: Cluster, directory: Path) -> Cluster:
@@ -158,20 +163,30 @@ async def check_actors(replica: ServerProcess, place: str, version: str) -> None
         await host.kill()
 
 
+async def check_replica(replica: ServerProcess, place: str, record: Path, version: str) -> None:
+    await check_marks(replica)
+    if shards := read_shards(record, version):
+        await check_history(replica, shards)
+    await check_actors(replica, place, version)
+    if shards:
+        await check_fences_rise(replica, shards)
+
+
 async def test_raft_directory_and_sqlite_store(version: str, data: Path) -> None:
     assert any("snapshot" in each.name for each in (data / "raft").iterdir())
     async with with_data(Cluster(1), data / "raft") as cluster:
-        await check_marks(cluster.servers[0])
-        await check_actors(cluster.servers[0], str(data / "state.db"), version)
+        await check_replica(cluster.servers[0], str(data / "state.db"), data / "raft-shards.json", version)
 
 
-async def test_backup(data: Path) -> None:
+async def test_backup(version: str, data: Path) -> None:
     async with Cluster(1) as cluster:
         (replica,) = cluster.servers
         restored = await run_command("restore", str(data / "backup"), f"--address={replica.address}")
         assert restored.returncode == 0, restored.stderr
         await check_marks(replica)
         assert (await replica.status()).feature_level >= HOSTS_LEVEL
+        if shards := read_shards(data / "raft-shards.json", version):
+            await check_fences_rise(replica, shards)
 
 
 async def test_etcd_keys_and_postgres_dump(version: str, data: Path, database_server) -> None:
@@ -185,5 +200,4 @@ async def test_etcd_keys_and_postgres_dump(version: str, data: Path, database_se
         for key, value in keys.items():
             etcd.put(key, value)
         async with with_data(Cluster(1, "etcd", flags=etcd.flags), data / "etcd") as cluster:
-            await check_marks(cluster.servers[0])
-            await check_actors(cluster.servers[0], dsn, version)
+            await check_replica(cluster.servers[0], dsn, data / "etcd-shards.json", version)

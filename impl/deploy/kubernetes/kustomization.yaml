@@ -10,7 +10,7 @@ resources:
 images:
   - name: callboard
     newName: registry.example/callboard
-    newTag: 3.0.0 # use a new tag for each build, since nodes cache images
+    newTag: 4.0.0 # use a new tag for each build, since nodes cache images
 configMapGenerator:
   - name: callboard # environment for hosts, backup jobs and operators
     options: {disableNameSuffixHash: true}
