@@ -154,7 +154,7 @@ def Balance(owners: Sequence[int], hosts: Hosts, came: Collection[int] = ()) -> 
     return fair and (not receivers or all(owner in hosts for owner in owners))
 
 
-def SlotsComeHome(home: Sequence[str], after: Sequence[str], hosts: Hosts) -> bool:
+def SlotsComeHome(home: Sequence[str], after: Sequence[str], hosts: Hosts, away: Collection[str]) -> bool:
     """Return whether restarts, which may have overlapped, ended with each slot at the name where it began.
 
     If they overlap, no loans of other hosts may exist.
@@ -163,7 +163,10 @@ def SlotsComeHome(home: Sequence[str], after: Sequence[str], hosts: Hosts) -> bo
         home: The name of each slot's owner before the first of the hosts left or was drained.
         after: The same once all are back, within `RETURN_S`, and nothing else has changed.
         hosts: The hosts, which are the same at both times.
+        away: The names of those that have restarted.
     """
+    if len(away) > 1 and not set(away) <= set(home):
+        return True  # a host without slots has no loan, so it returns as a new host, and may take another's own slot
     if len(set(hosts.values())) > 1 or not all(host.receives for host in hosts.values()):
         return True  # rounding with unequal weights may move an extra slot per host, as with any join
     return list(after) == list(home)
