@@ -2,7 +2,9 @@
 
 import os
 import resource
+import signal
 import socket
+import struct
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -12,8 +14,9 @@ import pytest
 
 from callboard.transport.gate import Access, Gate
 from callboard.util import socket_owners
+from callboard.util.addresses import parse_host_port
 from callboard.util.socket_owners import SocketAddress
-from harness.cluster.processes import DEADLINE_S, ENVIRONMENT
+from harness.cluster.processes import DEADLINE_S, ENVIRONMENT, Cluster
 from tests.support.sock_diag import UNUSED_NETLINK_PROTOCOL, remove_sock_diag
 
 type Connection = tuple[SocketAddress, SocketAddress]
@@ -98,3 +101,27 @@ def test_remedy_for_a_development_server_works(tmp_path: Path) -> None:
     refused = run_dev()
     assert (refused.returncode, "callboard dev --all-users" in " ".join(refused.stderr.split())) == (1, True)
     assert run_dev("--all-users").stdout == "2\n"
+
+
+@pytest.mark.slow
+@pytest.mark.process
+async def test_calls_that_were_abandoned_during_a_pause_log_no_error() -> None:
+    """gRPC does not know the address of a client that has cancelled its call and reset its connection."""
+    fields = {":method": "POST", ":scheme": "http", ":path": "/callboard.admin.v1.Admin/MarkHost", ":authority": "x"}
+    fields |= {"content-type": "application/grpc", "te": "trailers"}
+    headers = "".join(f"\0{chr(len(name))}{name}{chr(len(value))}{value}" for name, value in fields.items()).encode()
+    settings, cancel = bytes.fromhex("000000 04 00 00000000"), bytes.fromhex("000004 03 00 00000001 00000008")
+    request = (
+        b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + settings + len(headers).to_bytes(3) + bytes.fromhex("01 04 00000001")
+    )
+    async with Cluster(1) as cluster:
+        (replica,) = cluster.servers
+        replica.send_signal(signal.SIGSTOP)
+        for _ in range(30):
+            with socket.create_connection(parse_host_port(replica.address)) as client:
+                client.sendall(request + headers + cancel)
+                client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        replica.send_signal(signal.SIGCONT)
+        await replica.status()
+        await replica.stop()
+        assert "Traceback" not in replica.log_path.read_text()

@@ -257,8 +257,10 @@ class _ServerCall:
         if self._tls is not None:
             self.peer = self._tls.admit(self._context.peer(), service)
         elif service.gate is not None:
-            address = self._context.peer().partition(":")[2]  # of ipv4:127.0.0.1:1234 or ipv6:%5B::1%5D:1234
-            if refusal := await service.gate.check(parse_host_port(unquote(address)), self._server):
+            # gRPC says ipv4:127.0.0.1:1234 or ipv6:%5B::1%5D:1234, or "unknown" if the client has already left.
+            address = self._context.peer().partition(":")[2]
+            client = parse_host_port(unquote(address)) if address else None
+            if refusal := await service.gate.check(client, self._server):
                 raise StatusError(Code.UNAVAILABLE if refusal.is_temporary else Code.PERMISSION_DENIED, refusal.text)
 
     async def read(self) -> bytes | None:
