@@ -364,6 +364,16 @@ def test_doctor_takes_restore_status_from_leader_not_follower(epoch: int, applie
     assert diagnose(found)[0].command == "callboard restore --take-store FILE"
 
 
+def test_group_that_is_starting_for_a_restore_neither_serves_nor_needs_a_level() -> None:
+    reply = admin_pb2.StatusReply(replica_id="r1", feature_level=1, health=admin_pb2.Health(feature_level_known=3))
+    found = DiagnosticReport([ReplicaReport("h:1", reply)])
+    reply.group_state = admin_pb2.GROUP_STATE_AWAITING_LEADER
+    assert not is_serving(found)
+    assert diagnose(found) == []
+    reply.group_state, reply.epoch = admin_pb2.GROUP_STATE_AWAITING_RESTORE, 1
+    assert [each.what for each in diagnose(found)] == ["This group is empty and waiting for a restore."]
+
+
 def test_no_restore_advice_before_leader_contact() -> None:
     reason = restore_awaited(ReplicatedState(), evolve(memory_settings(), await_restore=True))
     assert reason

@@ -17,6 +17,7 @@ from callboard.cli.doctor.reports import (
 from callboard.cli.printing import format_age, format_names, format_times
 from callboard.core.state.versions import Policy
 from callboard.protos.admin import UNSERVED_TYPES_MAX
+from callboard.protos.generated import admin_pb2
 from callboard.util.text import quote
 
 SERVES = "The cluster is serving:"
@@ -134,6 +135,8 @@ def _explain_outage(found: DiagnosticReport) -> str | None:
         return f"The cluster is not serving: {needed}. {effect}{_suggest_salvage(found)}"
     if is_closed(found):
         return "This replica group is running but not serving."
+    if find_newest(found).group_state == admin_pb2.GROUP_STATE_AWAITING_LEADER:  # the quorum read outlasted an election
+        return "The cluster's status is unknown: the replicas had no data and no leader yet. Retry in ten seconds."
     if _writes_fail(found):
         return "The cluster is not serving: its leader cannot write. Hosts lose their leases, and calls to actors fail."
     if is_leaderless(found):
