@@ -85,7 +85,7 @@ def plan_parts(size: str, jobs: int) -> list[Part]:
     outage = sized("harness.benchmarks.outage", "--fault crash --actors 10 --subscribers 4 --rate 20")
     sidecars = sized("harness.benchmarks.sidecars", "--sidecars 4 --types 1 --runs 1")
     benchmarks = [
-        sized("harness.benchmarks.durable", "-w cold --runs 1 --seconds 0.1", "", "--seconds 3"),
+        sized("harness.benchmarks.durable", "-w cold --runs 1 --seconds 0.1", "", "--seconds 5"),
         sized("harness.benchmarks.overload", "--bottleneck cpu --load 2 --seconds 1"),
         sized("harness.benchmarks.interfaces", "--rounds 1 --seconds 0 100B 1-for-1"),
         sized("harness.benchmarks.slots", "--hosts 10 --types 1 --repeated 1"),

@@ -236,7 +236,7 @@ async def start_host(
 @click.option("-d", "--database", "databases", type=click.Choice(DATABASES), multiple=True, help="Default: all.")
 @click.option("-w", "--workload", "workloads", type=click.Choice(list(WORKLOADS)), multiple=True, help="Default: all.")
 @click.option("--runs", type=click.IntRange(1), default=5, show_default=True, help="For each contender and workload.")
-@click.option("--seconds", type=click.FloatRange(0.1), default=0.6, show_default=True, help="Duration of a run.")
+@click.option("--seconds", type=click.FloatRange(0.1), default=2.0, show_default=True, help="Duration of a run.")
 @click.option(
     "--restate",
     envvar="RESTATE_SERVER",
