@@ -70,9 +70,9 @@ class OperatedNetwork(LemmaNetwork):
         if isinstance(effect, CloseStream) and effect.status == "RESOURCE_EXHAUSTED":  # the host tries again
             self.counts["joins at a limit"] += 1
             effect = evolve(effect, status="ABORTED")
-            newest = {path.process: path for path in self.paths}
+            in_use = {path.process: path for path in self.paths if path.process in self.alive()}
             for path in self.paths:
-                if path is not newest[path.process]:  # keepalives end the streams that hosts and relays have left
+                if path is not in_use.get(path.process):  # keepalives end the streams that hosts and relays have left
                     self.break_path(path)
         super()._apply_leader_effect(leader_epoch, effect)
 
