@@ -492,7 +492,14 @@ CONTROLS = (
     ),
     # Like the scenario with two zombies, but the store lets their late writes through.
     control("stores_compare_only_versions", ("fence_monotonic",), 10, on("hosts", "pause", "h1,h2", 1, 8)),
-    control("writes_ignore_fencing_token", ("fence_monotonic",), 10, on("hosts", "pause", "h1,h2", 1, 8)),
+    # Here, stale loads are still refused. Few late writes reach the store, and one shows only if the next owner has used
+    # its actor, so this takes several pauses.
+    control(
+        "writes_ignore_fencing_token",
+        ("fence_monotonic",),
+        33,
+        *(on("hosts", "pause", hosts, at_s, 8) for hosts, at_s in (("h1,h2", 1), ("h2,h3", 12), ("h1,h3", 23))),
+    ),
     Schedule(
         "clock-rate-beyond-the-bound",
         42,
