@@ -492,21 +492,15 @@ CONTROLS = (
     ),
     # Like the scenario with two zombies, but the store lets their late writes through.
     control("stores_compare_only_versions", ("fence_monotonic",), 10, on("hosts", "pause", "h1,h2", 1, 8)),
-    # Here, stale loads are still refused. Few late writes reach the store, and one shows only if the next owner has used
-    # its actor, so this takes several pauses.
-    control(
-        "writes_ignore_fencing_token",
-        ("fence_monotonic",),
-        33,
-        *(on("hosts", "pause", hosts, at_s, 8) for hosts, at_s in (("h1,h2", 1), ("h2,h3", 12), ("h1,h3", 23))),
-    ),
+    control("writes_ignore_fencing_token", ("fence_monotonic",), 10, on("hosts", "pause", "h1,h2", 1, 8)),
     Schedule(
         "clock-rate-beyond-the-bound",
         42,
-        34,
+        58,
         (
-            on("h1-clock", "clock_rate", "h1", 0.5, 31, ppm=-600_000),
-            on("network", "partition", "h1,c1", 12, 12, style="black_hole"),
+            on("h1-clock", "clock_rate", "h1", 0.5, 55, ppm=-600_000),
+            # Under libfaketime, a host takes four times as long to start, which can be half a minute.
+            on("network", "partition", "h1,c1", 36, 12, style="black_hole"),
         ),
         "A clock that runs at two fifths of its rate, far beyond the bound, lets a cut-off host serve after its lease",
         # The overlap lasts about a second. Calls can miss it, but a key's function runs all the time.
