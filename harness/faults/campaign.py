@@ -10,7 +10,7 @@ from math import ceil, isinf
 from pathlib import Path
 from random import Random
 from statistics import median
-from textwrap import wrap
+from textwrap import TextWrapper, wrap
 from typing import Any
 
 from attrs import evolve
@@ -143,8 +143,9 @@ def explain_failure(directory: Path, results: Mapping[str, Any]) -> str:
     """Return a run's failure message, with the report path and the replay command."""
 
     def fold(texts: Iterable[str], indent: str = "") -> Iterator[str]:
+        keeps_paths = TextWrapper(WIDTH, indent, f"{indent}  ", break_long_words=False, break_on_hyphens=False)
         for text in texts:
-            yield from wrap(text[:LINE_MAX], WIDTH, initial_indent=indent, subsequent_indent=f"{indent}  ")
+            yield from keeps_paths.wrap(text[:LINE_MAX])
 
     lines = [*fold("; ".join(results["problems"]).splitlines()), f"see {directory / PAGE}"]
     for result in results["results"]:

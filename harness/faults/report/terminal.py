@@ -4,7 +4,7 @@ import json
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from pathlib import Path
-from textwrap import wrap
+from textwrap import TextWrapper, wrap
 from typing import Any
 
 from harness.checkers.activations import TURN
@@ -23,6 +23,8 @@ CELLS = WIDTH - NAME - 1
 INDENT = " " * 10
 HEIGHTS = " ▁▂▃▄▅▆▇█"
 STATES = {-1: " ", 0: "─"}
+_FINDING = TextWrapper(WIDTH, INDENT, INDENT + "  ", break_long_words=False, break_on_hyphens=False)
+"""Keeps the paths in a finding whole, so that they can be opened."""
 
 
 def describe_run(run: Path) -> Iterator[str]:
@@ -51,12 +53,12 @@ def describe_run(run: Path) -> Iterator[str]:
         if each["checker"] in SHARD_CHECKERS and each["verdict"] == Verdict.INVALID:
             yield from ("", "The service:", *_describe_verdict(each))
             for line in each["explanation"]:
-                yield from wrap(line, WIDTH, initial_indent=INDENT, subsequent_indent=INDENT + "  ")
+                yield from _FINDING.wrap(line)
         if each["checker"] == APPLICATION:  # last, where its user looks first
             yield from ("", "Your application:", *_describe_verdict(each))
             finding = each["explanation"] if each["verdict"] == Verdict.INVALID else ()
             for line in (describe_evidence(each), *finding, describe_blame(results)):
-                yield from wrap(line, WIDTH, initial_indent=INDENT, subsequent_indent=INDENT + "  ")
+                yield from _FINDING.wrap(line)
     if results["problems"]:
         yield from ("", *wrap(f"The run FAILED: {'; '.join(results['problems'])}", WIDTH, max_lines=6))
     yield from ("", f"Report: {run / PAGE}")
