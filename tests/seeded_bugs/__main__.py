@@ -15,9 +15,8 @@ from functools import partial
 
 import click
 
-from callboard.cli.dependent import exit_with_parent
 from harness.seeded_bugs import BUGS
-from tests.seeded_bugs.detectors import DETECTORS, Limits, list_misses, run_detectors
+from tests.seeded_bugs.detectors import DETECTORS, Limits, list_misses, run_detectors, run_marked_tests, start_worker
 
 
 @click.command(help=__doc__, context_settings={"help_option_names": ["-h", "--help"]})
@@ -37,10 +36,12 @@ from tests.seeded_bugs.detectors import DETECTORS, Limits, list_misses, run_dete
 @click.option("--quick", is_flag=True, help="Skip searches that cannot change the exit code.")
 def main(*, names: Sequence[str], detectors: Sequence[str], examples: int, seeds: int, jobs: int, quick: bool) -> None:
     """Exit with 1 if a detector misses a bug that it must find, or if all detectors miss a bug."""
-    search = partial(run_detectors, detectors=detectors or list(DETECTORS), limits=Limits(examples, seeds), quick=quick)
+    names, detectors = names or list(BUGS), detectors or list(DETECTORS)
+    marked = run_marked_tests(names, jobs) if "tests" in detectors else {}
+    search = partial(run_detectors, detectors=detectors, limits=Limits(examples, seeds), quick=quick)
     wrong: list[str] = []
-    with multiprocessing.get_context("spawn").Pool(jobs, exit_with_parent, (os.getpid(),)) as pool:
-        for name, row in pool.imap_unordered(search, names or BUGS):
+    with multiprocessing.get_context("spawn").Pool(jobs, start_worker, (os.getpid(), marked)) as pool:
+        for name, row in pool.imap_unordered(search, names):
             bug = BUGS[name]
             click.echo(f"{name}: {bug.what}{bug.origin and f' (inspired by {bug.origin})'}")
             for detector, result in row.items():

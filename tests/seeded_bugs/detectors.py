@@ -13,7 +13,6 @@ import sys
 import tomllib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from functools import cache
 from itertools import product
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -22,6 +21,7 @@ from typing import NoReturn
 import click
 from attrs import evolve, frozen
 
+from callboard.cli.dependent import exit_with_parent
 from callboard.core.state.versions import Policy
 from harness.faults.campaign import find
 from harness.faults.scenarios import CONTROLS
@@ -148,22 +148,35 @@ def traces(bug: Bug, limits: Limits) -> Finding:
     return Finding(False, f"{count} traces")
 
 
+MARKED: dict[str, Finding] = {}
+"""What `run_marked_tests` has found."""
+
+
 def marked_tests(bug: Bug, _limits: Limits) -> Finding:
-    """Run the tests that claim the bug with the `catches` marker. All must pass."""
-    if not (tests := collect_claims().get(bug.name)):
-        return NOT_APPLICABLE
-    return Finding(all(map(_passes, tests)), ", ".join(tests))
+    """Report on the tests that claim the bug with the `catches` marker. All must pass."""
+    return MARKED.get(bug.name, NOT_APPLICABLE)
 
 
-@cache  # one test can claim dozens of bugs
-def _passes(test: str) -> bool:
-    command = [sys.executable, "-m", "pytest", "-q", "--hypothesis-seed=0", test]
-    # With CI set, a test that lacks a program fails. If it were skipped, the bug would count as caught.
-    environment = os.environ | {"CI": "1"}
-    result = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, check=False)
-    if result.returncode:
-        click.echo(result.stdout + result.stderr, err=True)  # the failure may not happen again
-    return result.returncode == 0
+def run_marked_tests(names: Sequence[str], jobs: int) -> dict[str, Finding]:
+    """Run the tests that claim these bugs. They share one session, because most take less time than pytest's start."""
+    claims = {name: tests for name, tests in collect_claims().items() if name in names}
+    if not (tests := sorted({test for each in claims.values() for test in each})):
+        return {}
+    command = [sys.executable, "-m", "pytest", "-q", "-rp", "--hypothesis-seed=0", f"-n{jobs}", "--dist=worksteal"]
+    environment = os.environ | {"CI": "1"}  # so that a test that lacks a program fails, and says why
+    passed = set()
+    with subprocess.Popen([*command, *tests], cwd=ROOT, env=environment, stdout=subprocess.PIPE, text=True) as session:
+        for line in session.stdout:
+            if line.startswith("PASSED "):
+                passed.add(line.removeprefix("PASSED ").rstrip())
+            else:
+                click.echo(line, nl=False, err=True)
+    return {name: Finding(passed.issuperset(each), ", ".join(each)) for name, each in claims.items()}
+
+
+def start_worker(parent: int, marked: dict[str, Finding]) -> None:
+    exit_with_parent(parent)
+    MARKED.update(marked)
 
 
 def simulator(bug: Bug, limits: Limits) -> Finding:
