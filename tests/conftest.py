@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator, Callable, Generator, Iterator, Sequen
 from typing import Any
 
 import pytest
+import structlog
 import uvloop
 from hypothesis import HealthCheck, Phase, Verbosity, settings
 
@@ -20,6 +21,11 @@ from tests.support import leaks
 
 # Background jobs of a shell ignore Ctrl-C, and the tests' subprocesses would inherit that.
 signal.signal(signal.SIGINT, signal.default_int_handler)
+
+# Commands that run in this process configure structlog. A logger that had cached an earlier configuration would escape
+# `capture_logs` in all later tests.
+_configure = structlog.configure
+structlog.configure = lambda **options: _configure(**options | {"cache_logger_on_first_use": False})
 
 _EXCLUDED = pytest.StashKey[int]()
 _SLOW = [HealthCheck.too_slow, HealthCheck.data_too_large]
