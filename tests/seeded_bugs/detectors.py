@@ -162,7 +162,7 @@ def run_marked_tests(names: Sequence[str], jobs: int) -> dict[str, Finding]:
     claims = {name: tests for name, tests in collect_claims().items() if name in names}
     if not (tests := sorted({test for each in claims.values() for test in each})):
         return {}
-    command = [sys.executable, "-m", "pytest", "-q", "-rp", "--hypothesis-seed=0", f"-n{jobs}", "--dist=worksteal"]
+    command = [sys.executable, "-m", "pytest", "-q", "-rfp", "--hypothesis-seed=0", f"-n{jobs}", "--dist=worksteal"]
     environment = os.environ | {"CI": "1"}  # so that a test that lacks a program fails, and says why
     passed = set()
     with subprocess.Popen([*command, *tests], cwd=ROOT, env=environment, stdout=subprocess.PIPE, text=True) as session:
