@@ -121,7 +121,7 @@ def cluster(bug: Bug, limits: Limits) -> Finding:
         return NOT_APPLICABLE
     with inject_bug(bug):
         for seed in range(1, limits.seeds + 1):
-            if failure := run_batch(ClusterMachine, seed, lambda _: None).failure:
+            if failure := run_batch(ClusterMachine, seed, print, shrinks=False).failure:
                 return Finding(True, f"seed {seed}", failure.partition(":")[0])
     return Finding(False, f"{limits.seeds} seeds")
 

@@ -21,6 +21,8 @@ READERS, READER_GAP_S = 3, 0.03
 ROUND_POLL_S = 0.0002
 """Shorter than a message takes, so that a fault can strike in each phase of a round."""
 STRIKE_LATENCY_MS = (80, 80)
+LAG_MS = 160
+"""Longer than the heartbeat for which a leader holds back new entries after it has asked a follower to take over."""
 
 
 class Cluster(Calls):
@@ -143,8 +145,10 @@ class Cluster(Calls):
             self._raft.disks[each.name].power_lost = True
             self._raft.disks[each.name].crash_after(after_writes)
 
-    async def hand_over(self, to: str) -> None:
+    async def hand_over(self, to: str, *, lagging: bool) -> None:
         (leader,), (successor,) = self._find("leader"), await self._aim(to)
+        if lagging:
+            await self.slow_link(to, "leader", LAG_MS)
 
         async def stand_aside(replica: Process) -> None:
             if replica is leader:  # the leader must first learn that the other followers are ineligible
@@ -156,6 +160,9 @@ class Cluster(Calls):
         for replica in self._find("replicas"):
             if replica.alive and replica is not successor:
                 self._tasks.append(replica.start(stand_aside(replica)))
+        if lagging:
+            await asyncio.sleep(RAFT.heartbeat_ms / 1000)
+            await self._read(leader)
 
     async def pause(self, node: str, for_ms: int) -> None:
         for process in await self._aim(node):
