@@ -10,7 +10,7 @@ from math import ceil, isinf
 from pathlib import Path
 from random import Random
 from statistics import median
-from textwrap import TextWrapper, wrap
+from textwrap import wrap
 from typing import Any
 
 from attrs import evolve
@@ -19,7 +19,7 @@ from callboard.core.durations import parse_duration_ms
 from harness.checkers import porcupine
 from harness.faults.generator import COVERING_SEEDS, DURATION_S, draw
 from harness.faults.report.run import PAGE, list_settings
-from harness.faults.report.terminal import WIDTH
+from harness.faults.report.terminal import fold_findings
 from harness.faults.runner import RESULTS, SCHEDULE, RunReport, Say, run
 from harness.faults.scenarios import CONTROLS, SCENARIOS
 from harness.faults.schedules import Schedule, format_replay_command, load
@@ -143,9 +143,7 @@ def explain_failure(directory: Path, results: Mapping[str, Any]) -> str:
     """Return a run's failure message, with the report path and the replay command."""
 
     def fold(texts: Iterable[str], indent: str = "") -> Iterator[str]:
-        keeps_paths = TextWrapper(WIDTH, indent, f"{indent}  ", break_long_words=False, break_on_hyphens=False)
-        for text in texts:
-            yield from keeps_paths.wrap(text[:LINE_MAX])
+        return fold_findings((text[:LINE_MAX] for text in texts), indent)
 
     lines = [*fold("; ".join(results["problems"]).splitlines()), f"see {directory / PAGE}"]
     for result in results["results"]:

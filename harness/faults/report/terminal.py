@@ -23,8 +23,13 @@ CELLS = WIDTH - NAME - 1
 INDENT = " " * 10
 HEIGHTS = " ▁▂▃▄▅▆▇█"
 STATES = {-1: " ", 0: "─"}
-_FINDING = TextWrapper(WIDTH, INDENT, INDENT + "  ", break_long_words=False, break_on_hyphens=False)
-"""Keeps the paths in a finding whole, so that they can be opened."""
+
+
+def fold_findings(findings: Iterable[str], indent: str = INDENT) -> Iterator[str]:
+    """Yield the lines of each finding. Its paths stay whole, so that they can be opened."""
+    wrapper = TextWrapper(WIDTH, indent, f"{indent}  ", break_long_words=False, break_on_hyphens=False)
+    for text in findings:
+        yield from wrapper.wrap(text)
 
 
 def describe_run(run: Path) -> Iterator[str]:
@@ -52,13 +57,11 @@ def describe_run(run: Path) -> Iterator[str]:
     for each in results["results"]:
         if each["checker"] in SHARD_CHECKERS and each["verdict"] == Verdict.INVALID:
             yield from ("", "The service:", *_describe_verdict(each))
-            for line in each["explanation"]:
-                yield from _FINDING.wrap(line)
+            yield from fold_findings(each["explanation"])
         if each["checker"] == APPLICATION:  # last, where its user looks first
             yield from ("", "Your application:", *_describe_verdict(each))
             finding = each["explanation"] if each["verdict"] == Verdict.INVALID else ()
-            for line in (describe_evidence(each), *finding, describe_blame(results)):
-                yield from _FINDING.wrap(line)
+            yield from fold_findings([describe_evidence(each), *finding, describe_blame(results)])
     if results["problems"]:
         yield from ("", *wrap(f"The run FAILED: {'; '.join(results['problems'])}", WIDTH, max_lines=6))
     yield from ("", f"Report: {run / PAGE}")
