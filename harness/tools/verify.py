@@ -112,7 +112,7 @@ def plan_parts(size: str, jobs: int) -> list[Part]:
         Part("models", "the quick TLC models and all of their mutants", 5, [models]),
         Part("proofs", "safety proofs and their mutants", 6, [proofs]),
         Part("traces", "trace validation against the specification", 29, traces),
-        Part("bugs", "every seeded bug is caught", 40, [bugs]),
+        Part("bugs", "every seeded bug is caught", 28, [bugs]),
         Part(
             "rehearsal", "upgrades, lost disks and restores under load", 7, ["harness.deployments.runbooks.rehearsal"]
         ),
