@@ -7,6 +7,7 @@ from harness.seeded_bugs import BUGS, inject_bug
 from tests.properties.engines.etcd_walk import walk_etcd
 from tests.properties.engines.raft_steps import walk_raft_steps
 from tests.properties.engines.raft_walk import walk_raft
+from tests.properties.limits import use_limits
 from tests.support.claims import catching
 
 SEEDS_MAX = 300
@@ -21,6 +22,13 @@ def test_walks_pass(walk, seeds):
         except Exception as failure:
             failure.add_note(f"Reproduce with {walk.__name__}({seed})")
             raise
+
+
+@pytest.mark.slow
+def test_etcd_recovers_from_a_link_that_is_slower_than_its_timeout():
+    proposer = "consensus.etcd_engine.proposer"
+    with use_limits({f"{proposer}.SEND_TIMEOUT_MS": 20, f"{proposer}.BATCH_COMMANDS_MAX": 1}):
+        walk_etcd(33)
 
 
 def find_violation(walk):
