@@ -16,6 +16,7 @@ from callboard.testing import ActorTestCluster, settle
 from callboard.testing import borrowed_loop as module
 from callboard.testing.borrowed_loop import virtual_time
 from callboard.testing.virtual_time import START_S
+from callboard.transport import dialer
 
 YEAR_S = 31_536_000
 
@@ -175,6 +176,39 @@ async def test_calls_do_not_time_out_during_socket_io(opened: str) -> None:
     first, second = (connection, cluster) if opened == "before the cluster" else (cluster, connection)
     async with first, second:
         assert await cluster.client.actor(Patient, "a", timeout_ms=20_000).wait(10) == "done"
+
+
+async def test_virtual_time_waits_for_a_name_to_resolve(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A PostgresStore resolves even localhost on a thread that no executor has started."""
+    look_up = socket.getaddrinfo
+    monkeypatch.setattr(socket, "getaddrinfo", lambda _, *a, **k: time.sleep(0.02) or look_up("127.0.0.1", *a, **k))
+    monkeypatch.setattr(dialer, "_names", {})
+    async with virtual_time(), asyncio.timeout(YEAR_S):
+        assert await dialer.resolve("database.test") == ["127.0.0.1"]
+
+
+async def test_virtual_time_waits_until_a_socket_is_writable(monkeypatch: pytest.MonkeyPatch) -> None:
+    """That is how asyncio waits for a connection to another machine."""
+    monkeypatch.setattr(module, "IO_TIMEOUT_S", 60)
+    monkeypatch.setattr(module, "_awaited_s", {})
+    client, server = socket.socketpair()
+    client.setblocking(False)
+    with client, server, server.makefile("rb") as received:
+        reader = threading.Timer(0.02, received.readline)
+        async with virtual_time(), asyncio.timeout(YEAR_S):
+            reader.start()
+            await asyncio.get_running_loop().sock_sendall(client, b"x" * 1_000_000 + b"\n")
+        reader.join()
+
+
+async def test_virtual_time_waits_for_the_first_message_of_a_connection(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The server may speak first, and asyncpg sends its greeting before the loop knows the socket."""
+    monkeypatch.setattr(module, "IO_TIMEOUT_S", 60)
+    monkeypatch.setattr(module, "_awaited_s", {})
+    connection = Connection()
+    connection._client.sendall(b"greeting\n")
+    async with virtual_time(), connection, asyncio.timeout(YEAR_S):
+        assert await connection.reader.readline() == b"greeting\n"
 
 
 async def test_virtual_time_waits_for_whole_large_response(monkeypatch: pytest.MonkeyPatch) -> None:

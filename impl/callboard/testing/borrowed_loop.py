@@ -29,11 +29,12 @@ from typing import Any, ClassVar
 from callboard.testing.virtual_time import VirtualTime, call_outside, guard_context, settle
 
 IO_TIMEOUT_S = 1.0
-"""How long to wait for a response after a real socket sends data."""
+"""How long to wait for a response after a real socket connects or sends data."""
 LARGE_BYTES = 4096
 REST_S = 0.2
 """How long to wait for the rest of a response after a read of at least `LARGE_BYTES`."""
-
+_SELECT_MAX_S = 86_400
+"""epoll rejects a timeout of 25 days or more, and the next virtual timer can be further away."""
 
 _LOOP_INTERNALS = (
     "_ready",
@@ -43,6 +44,7 @@ _LOOP_INTERNALS = (
     "_process_events",
     "_run_once",
     "_add_reader",
+    "_add_writer",
 )
 """The private attributes that `_BorrowedLoop` uses or overrides, checked before the loop is changed."""
 
@@ -166,7 +168,7 @@ class _BorrowedLoop(VirtualTime, asyncio.SelectorEventLoop):
             return False  # saves a system call in each iteration; other threads add their callbacks to `_ready`
         if self._scheduled:
             timeout_s = max(0, min(timeout_s, self._scheduled[0].when() - time.monotonic()))
-        events = self._selector.select(None if timeout_s == math.inf else timeout_s)
+        events = self._selector.select(None if timeout_s == math.inf else min(timeout_s, _SELECT_MAX_S))
         for key, mask in events:
             if mask & selectors.EVENT_READ:
                 _awaited_s.pop(key.fd, None)
@@ -203,19 +205,28 @@ class _BorrowedLoop(VirtualTime, asyncio.SelectorEventLoop):
 
     def _add_reader(self, fd: int, callback: Callable[..., object], *args: Any, **named: Any) -> Any:
         handle = super()._add_reader(fd, callback, *args, **named)  # type: ignore[misc]
-        if not _watch(handle):
-            _awaited_s[fd] = time.monotonic() + IO_TIMEOUT_S  # assume that a response is pending
+        if _watch(handle):
+            _expect_response(fd)
         return handle
+
+    def _add_writer(self, fd: int, callback: Callable[..., object], *args: Any, **named: Any) -> Any:
+        _expect_response(fd)  # the peer has yet to accept the connection, or to make room for more data
+        return super()._add_writer(fd, callback, *args, **named)  # type: ignore[misc]
+
+
+def _expect_response(fd: int) -> None:
+    _awaited_s[fd] = time.monotonic() + IO_TIMEOUT_S
 
 
 def _watch(reader: Any) -> bool:
-    """Track traffic on the reader's socket; return False if the reader has no transport."""
+    """Track traffic on the reader's socket, and return whether it may have sent a request that was not tracked."""
     transport: Any = getattr(getattr(reader, "_callback", None), "__self__", None)
     if not issubclass(type(transport), asyncio.Transport):
-        return False
+        return True
     if type(transport._sock) is socket.socket and transport._server is None:  # only clients await responses
         transport._sock.__class__ = _Socket
-    return True
+        return True
+    return False
 
 
 class _Socket(socket.socket):
@@ -224,11 +235,11 @@ class _Socket(socket.socket):
     __slots__ = ()
 
     def send(self, *args: Any) -> int:
-        _awaited_s[self.fileno()] = time.monotonic() + IO_TIMEOUT_S
+        _expect_response(self.fileno())
         return super().send(*args)
 
     def sendmsg(self, *args: Any) -> int:
-        _awaited_s[self.fileno()] = time.monotonic() + IO_TIMEOUT_S
+        _expect_response(self.fileno())
         return super().sendmsg(*args)
 
     def recv(self, *args: Any) -> bytes:
