@@ -118,7 +118,7 @@ def plan_parts(size: str, jobs: int) -> list[Part]:
         ),
         Part("outage", "a store outage under load, with subscribers", 2, [outage]),
         Part("machines", "network faults on several machines", 11, [machines]),
-        Part("compatibility", "other versions, and monitoring agents", 60, compatibility),
+        Part("compatibility", "other versions, and monitoring agents", 22, compatibility),
         Part("benchmarks", "throughput, latency and recovery times", 55, benchmarks),
         Part("dapr", "comparison with Dapr", 15, [sidecars], needs="DAPR_PLACEMENT"),
         Part("daprd", "real Dapr sidecars", 12, ["harness.dapr.daprd"], needs="DAPRD"),
