@@ -142,14 +142,15 @@ async def test_time_advances_while_thread_waits_for_call() -> None:
 class Connection:
     """A connection to a thread that echoes each line after a real-time delay."""
 
-    def __init__(self) -> None:
+    def __init__(self, delay_s: float = 0.02) -> None:
+        self._delay_s = delay_s
         self._client, self._server = socket.socketpair()
         self._thread = threading.Thread(target=self._reply)
 
     def _reply(self) -> None:
         with self._server, self._server.makefile("rwb") as lines:
             for line in lines:
-                time.sleep(0.02)
+                time.sleep(self._delay_s)
                 lines.write(line)
                 lines.flush()
 
@@ -176,6 +177,12 @@ async def test_calls_do_not_time_out_during_socket_io(opened: str) -> None:
     first, second = (connection, cluster) if opened == "before the cluster" else (cluster, connection)
     async with first, second:
         assert await cluster.client.actor(Patient, "a", timeout_ms=20_000).wait(10) == "done"
+
+
+@pytest.mark.slow
+async def test_virtual_time_waits_for_a_database_that_stalls_briefly() -> None:
+    async with virtual_time(), Connection(delay_s=1.2) as connection, asyncio.timeout(YEAR_S):
+        await connection.ask()
 
 
 async def test_virtual_time_waits_for_a_name_to_resolve(monkeypatch: pytest.MonkeyPatch) -> None:

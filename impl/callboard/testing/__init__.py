@@ -26,7 +26,7 @@ are waiting, the clock jumps to the next timer. This works under `asyncio.run` a
 loop, such as uvloop, use `callboard.testing.run(main())`.
 
 Actors may use threads and real sockets, for example a store in PostgreSQL. While a function runs under
-`asyncio.to_thread` or `run_in_executor`, or a socket awaits a response (for up to a second), the clock
+`asyncio.to_thread` or `run_in_executor`, or a socket awaits a response (for up to five seconds), the clock
 runs no faster than real time, so calls do not time out. It does not wait for asyncio subprocesses, or for threads
 that a library such as aiosqlite starts itself.
 """

@@ -1,8 +1,8 @@
 """Virtual time on an asyncio loop that is already running, as under `asyncio.run` or pytest-asyncio.
 
 Threads and real sockets keep working: while an executor job runs or a socket awaits a response, the clock runs no
-faster than real time. A socket that gets no response for a second is assumed to be idle. Timers that were set earlier
-keep counting real time.
+faster than real time. A socket that gets no response for five seconds is assumed to be idle. Timers that were set
+earlier keep counting real time.
 
 Example:
     ```python
@@ -28,8 +28,10 @@ from typing import Any, ClassVar
 
 from callboard.testing.virtual_time import VirtualTime, call_outside, guard_context, settle
 
-IO_TIMEOUT_S = 1.0
-"""How long to wait for a response after a real socket connects or sends data."""
+IO_TIMEOUT_S = 5.0
+"""How long to wait for a response after a real socket connects or sends data.
+
+This is the default timeout of a PostgresStore, so that a busy database fails no sooner than on real time."""
 LARGE_BYTES = 4096
 REST_S = 0.2
 """How long to wait for the rest of a response after a read of at least `LARGE_BYTES`."""
