@@ -25,7 +25,8 @@ def test_walks_pass(walk, seeds):
 
 
 @pytest.mark.slow
-def test_etcd_recovers_from_a_link_that_is_slower_than_its_timeout():
+def test_etcd_walk_ends_slow_links_before_it_checks_recovery():
+    """With this seed, the leader's round trip to etcd usually exceeds the timeout."""
     proposer = "consensus.etcd_engine.proposer"
     with use_limits({f"{proposer}.SEND_TIMEOUT_MS": 20, f"{proposer}.BATCH_COMMANDS_MAX": 1}):
         walk_etcd(33)
